@@ -74,6 +74,19 @@ def device_at(path: str, volume: str) -> str:
     return there[-1].device if there and _belongs_to(there[-1], volume) else ""
 
 
+def block_targets(staging: str, volume: str) -> list[str]:
+    """Return the paths at which pods have the block volume that is staged at a path."""
+    where = at(staging, volume)
+    stack = where and stack_at(where)
+    if where is None or stack is None:
+        return []
+    points = (Path(mount.point) for mount in stack.targets())
+    # Mount propagation can show the staged mount itself under further paths.
+    return [
+        str(p) for p in points if not (p.name == where.name and p.parent.samefile(where.parent))
+    ]
+
+
 def bind(
     staged: str, target: str, volume: str, *, read_only: bool, single: bool, fenced: bool = False
 ) -> None:

@@ -219,6 +219,14 @@ class NodeService:
         name = _name(request)
         async with self._locks.hold(f"mount of {name}"):
             staging = Path(request.staging_target_path)
+            # The end of a block volume's mount would also remove the mounts of its pods.
+            if used := await _in_thread(
+                lambda: binds.block_targets(str(staging), name), MOUNT_TIMEOUT
+            ):
+                raise Refused(
+                    "FAILED_PRECONDITION",
+                    f"block volume {name} is still published at {used[0]}: unpublish it first",
+                )
             for target in await self._targets(name):
                 if staging in (Path(target), group_mounts.staging_of(target)):
                     await self._mounts.detach(target)

@@ -6,15 +6,21 @@ cannot show another group than the stored one.  The driver therefore does what k
 """
 
 import contextlib
+import fcntl
+import logging
 import os
 import stat
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 from dfs.errors import Busy
 
+log = logging.getLogger(__name__)
+
 FILE_BITS = 0o660
 DIRECTORY_BITS = 0o770 | stat.S_ISGID
+_GET_FLAGS, _IMMUTABLE, _APPEND_ONLY = 0x80086601, 0x10, 0x20  # see ioctl_iflags(2)
 _being_changed: set[Path] = set()
 
 
@@ -73,8 +79,26 @@ def _change(file: int, group: int) -> None:
     if stat.S_ISLNK(mode):
         return
     bits = DIRECTORY_BITS if stat.S_ISDIR(mode) else FILE_BITS
-    os.chown(_path_of(file), -1, group)
-    _path_of(file).chmod(stat.S_IMODE(mode) | bits)
+    try:
+        os.chown(_path_of(file), -1, group)
+        _path_of(file).chmod(stat.S_IMODE(mode) | bits)
+    except OSError as e:
+        e.filename = str(_path_of(file).readlink())
+        if not (isinstance(e, PermissionError) and _is_protected(file)):
+            raise
+        log.warning("%s keeps its group, because it is immutable or append-only", e.filename)
+
+
+def _is_protected(file: int) -> bool:
+    """Whether `chattr` forbids all changes of a file's attributes."""
+    if stat.S_IFMT(os.fstat(file).st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
+        return False
+    opened = os.open(_path_of(file), os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        flags = int.from_bytes(fcntl.ioctl(opened, _GET_FLAGS, bytes(8))[:4], sys.byteorder)
+    finally:
+        os.close(opened)
+    return bool(flags & (_IMMUTABLE | _APPEND_ONLY))
 
 
 def _path_of(file: int) -> Path:

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import subprocess
 
 import pytest
 
@@ -102,6 +103,29 @@ def test_a_snapshot_keeps_its_size_when_its_volume_grows(driver):
     assert restored.capacity_bytes == GIB
     with published(driver, restored.volume_id, XFS) as copy:
         assert (copy.where / "file").read_text() == "small"
+
+
+@pytest.mark.parametrize("capability", [EXT4, DEVICE], ids=["ext4", "raw"])
+def test_a_published_volume_is_not_unstaged(driver, capability):
+    volume = driver.create(f"early-{'block' in capability}".lower(), GIB, capability).volume_id
+    with published(driver, volume, capability) as pod:
+        early = {"volume_id": volume, "staging_target_path": str(pod.staging)}
+        assert str(pod.where) in driver.refused("FAILED_PRECONDITION", "NodeUnstageVolume", **early)
+        assert stack_at(pod.where).is_attached()
+
+
+def test_immutable_files_keep_their_group_and_do_not_hinder_a_pod(driver):
+    volume = driver.create("immutable", GIB, EXT4).volume_id
+    with published(driver, volume, EXT4) as pod:
+        for name in "ian":
+            (pod.where / name).touch()
+        for flag in "ia":
+            subprocess.run(["chattr", f"+{flag}", pod.where / flag], check=True)
+        pod.unpublish()
+        pod.publish(
+            volume_capability=mode("SINGLE_NODE_WRITER", fs_type="ext4", volume_mount_group="77")
+        )
+        assert [(pod.where / name).stat().st_gid for name in "ian."] == [0, 0, 77, 77]
 
 
 def test_an_encrypted_device_grows_and_keeps_its_data(driver):

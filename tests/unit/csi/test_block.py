@@ -1,5 +1,6 @@
 """Which requests give a block volume, and how its files get a pod's fsGroup."""
 
+import errno
 import os
 import stat
 
@@ -111,12 +112,12 @@ def test_an_interrupted_change_of_the_group_is_completed(tmp_path, monkeypatch):
 
     def fail_on_files(path, *ids):
         if path.is_file():
-            raise OSError("interrupted")
+            raise PermissionError(errno.EPERM, "interrupted")
         chown(path, *ids)
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "chown", fail_on_files)
-        with pytest.raises(OSError, match="interrupted"):
+        with pytest.raises(OSError, match=r"interrupted.*/file"):
             fs_group.apply(tmp_path, 77)
     fs_group.apply(tmp_path, 77)
     assert (tmp_path / "file").stat().st_gid == 77
