@@ -16,6 +16,7 @@ ALIASES = {  # as in other file systems
 # Options that only mount(8) or systemd interpret, or that describe what every dfs mount does.
 IGNORED = re.compile(
     r"rw|defaults|(no)?(auto|user|users|owner|group|fail)|_netdev|(no)?atime|nodiratime|nosuid|nodev"
+    r"|discard|errors=remount-ro|noinit_itable|nouuid"  # dfs sets these for a block volume.
     r"|exec|soft|async|no_?root_squash|noacl|noxattr|(user|comment|u?helper|x-[^=]*)=.*|x-.*",
     re.IGNORECASE,
 )
