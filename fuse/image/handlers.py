@@ -28,6 +28,7 @@ from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.contents import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 from dfs.fuse.handlers.operations import HandlerOptions, Operations
 from dfs.fuse.handlers.wrapper import fuse_handler
+from dfs.fuse.image.pace import ImagePace
 from dfs.fuse.image.space import RETRY_DELAY, ImageSpace
 from dfs.volume.grants.evictions import self_eviction
 
@@ -59,6 +60,7 @@ class ImageOperations(Operations):
     ) -> None:
         super().__init__(fs, cache, forms, **options)
         self.space = ImageSpace(fs)
+        self._pace = ImagePace(fs.files)
         fs.serve_image()
 
     async def _persist(self, handler: Callable[..., Awaitable[T]], *args: object) -> T:
@@ -154,8 +156,10 @@ class ImageOperations(Operations):
         return await self._persist(super().read, fh, offset, size, thread, direct)
 
     def write_nowait(self, fh: int, ino: int, offset: int, data: bytes, flags: int) -> bool:
-        """The short path of WRITE, unless space is short or a write was lost."""
+        """The short path of WRITE, unless the write must wait or an earlier one was lost."""
         if self.space.shortage or self._fs.files.errors.losses:
+            return False
+        if not self._pace.admits_nowait(len(data)):
             return False
         return super().write_nowait(fh, ino, offset, data, flags)
 
@@ -173,18 +177,28 @@ class ImageOperations(Operations):
         while not self.space.admit_nowait(len(data)):
             if not await self.space.wait():
                 break
-        return await self._change(super().write, fh, offset, data, ctx, kill_privileges, flags)
+        async with self._pace.admitted(len(data)):
+            return await self._change(super().write, fh, offset, data, ctx, kill_privileges, flags)
 
     @fuse_handler
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: FuseCaller) -> None:
         """FALLOCATE, for a discard or for zeros. A hole reads as zeros too, and needs no space."""
         if mode == ZERO_RANGE | KEEP_SIZE:
             mode = PUNCH_HOLE | KEEP_SIZE
-        await self._change(super().fallocate, fh, mode, start, length, ctx)
+        with self._pace.flushing():
+            await self._change(super().fallocate, fh, mode, start, length, ctx)
         if mode & PUNCH_HOLE:
             self.space.note_discard(length)
+
+    def fsync_with_callback(
+        self, fh: int, then: Callable[[bool], None], datasync: bool = False
+    ) -> bool:
+        """The fast path of `fsync`."""
+        self._pace.note_flush()
+        return super().fsync_with_callback(fh, then, datasync)
 
     @fuse_handler
     async def fsync(self, fh: int, datasync: bool) -> None:
         """FSYNC, for a flush. Its fast path leaves every failure to this handler."""
-        await self._change(super().fsync, fh, datasync)
+        with self._pace.flushing():
+            await self._change(super().fsync, fh, datasync)

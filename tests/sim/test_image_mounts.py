@@ -31,6 +31,7 @@ from dfs.geo.linking import become_site, promote
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.rpc import calls
+from dfs.testing.client.scenario_links import MBIT
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.testing.simulator.disk import SimDisk
@@ -72,9 +73,9 @@ class Device:
 
 
 @contextlib.asynccontextmanager
-async def cluster_with_volume():
+async def cluster_with_volume(size=SIZE):
     async with make_whole_cluster(Random(1)) as world:
-        await create_volume(world.connect("operator"), "v", {"block": "raw", "quota_bytes": SIZE})
+        await create_volume(world.connect("operator"), "v", {"block": "raw", "quota_bytes": size})
         yield world
 
 
@@ -117,6 +118,49 @@ async def test_an_image_can_be_written_completely_again_and_again():
         for _ in range(2):
             await device.write(0, DATA * 4)
             await device.store(0, DATA * 4)
+
+
+@pytest.mark.parametrize(("mbit", "stride"), [(20, 1), (100, 3)], ids=["stream", "scattered"])
+async def test_a_copy_puts_little_data_ahead_of_a_flush_and_still_fills_the_link(mbit, stride):
+    """The clock is virtual, so times count the bytes that the link has carried."""
+    piece = Random(2).randbytes(SIZE // 2 - 8)
+    numbers = list(range(48, 0, -1))
+    offsets = {number: number * stride * SIZE // 2 for number in numbers}
+    commits = []
+
+    async def copy():
+        while numbers:
+            number = numbers.pop()
+            await device.write(offsets[number], number.to_bytes(8) + piece)
+
+    async with cluster_with_volume(128 * SIZE) as world:
+        world.chunk_client = partial(world.chunk_client, machine=b"")  # It is another machine.
+        async with attached(world) as device:
+            world.network.add_link(mbit * MBIT, ["mount"])
+            await device.flush()
+            began = trio.current_time()
+            async with trio.open_nursery() as nursery:
+                for _ in range(32):
+                    nursery.start_soon(copy)
+                while nursery.child_tasks:
+                    await trio.sleep(0.05)
+                    before = trio.current_time()
+                    await device.store(0, b"row")
+                    commits.append(trio.current_time() - before)
+            await device.flush()
+            seconds_for_a_mib = SIZE / (mbit * MBIT)
+            assert max(commits) < 4 * seconds_for_a_mib
+            assert trio.current_time() - began < 1.5 * 24 * seconds_for_a_mib
+            for number, offset in offsets.items():
+                assert await device.read(offset, 8) == number.to_bytes(8)
+
+
+async def test_scattered_writes_make_room_for_themselves():
+    async with cluster_with_volume(128 * SIZE) as world, attached(world) as device:
+        await device.flush()
+        with trio.fail_after(0.9):  # Later, their age would commit these incomplete windows.
+            for number in range(12):
+                await device.write(number * 8 * SIZE, DATA * 4)
 
 
 @pytest.mark.parametrize(("role", "sectors"), [(CHUNK, 0), (METADATA, 120)])

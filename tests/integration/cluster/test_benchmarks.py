@@ -40,6 +40,7 @@ RESULT = r"\| readdir_1k \|.*\d"
         ),
         ("rivals.py --systems dfs-block --scale 0.02 --only untar", r"`untar` \| files/s \| \d"),
         ("block_settings.py --syncs 20 --variants ext4,xfs+buffered", r"buffered: read_mib \| \d"),
+        ("block_commits.py --mib 4 --types ext4", r"\| ext4 \| \d"),
         ("links.py --mib 4 --only link-100,fsync,streams,ranges", r"\| ranges \|.*\d"),
         ("dispersed.py --systems dfs --scale 0.02 --runs 1", r"per byte \| 1\.5"),
         ("fast_paths.py --seconds 0 --only fsync_append", r"intent log \| 1 \| \d"),

@@ -67,6 +67,11 @@ class ChunkUploader:
     def __len__(self) -> int:
         return len(self._running)
 
+    @property
+    def rate(self) -> float:
+        """The bytes a second that the link carries, or 0 until that is measured."""
+        return self._lane.rate
+
     def start(
         self, upload: ChunkUpload, *, durable: bool = False, may_overtake: bool = True
     ) -> None:
