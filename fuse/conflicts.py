@@ -95,12 +95,12 @@ class ConflictReporter:
             if not self._fs.session.fence_reason:
                 with trio.move_on_after(REOPENED_REPORT):
                     async with trio.open_nursery() as nursery:
-                        nursery.start_soon(self._keep_session, ConflictReport.REOPENED)
+                        nursery.start_soon(self.keep_report, ConflictReport.REOPENED)
                         await self._changed.wait()
                         nursery.cancel_scope.cancel()
         async with trio.open_nursery() as nursery:
             if self._note.service_file is None:  # Otherwise the service reports, and for longer.
-                nursery.start_soon(self._keep_session, ConflictReport.FENCED)
+                nursery.start_soon(self.keep_report, ConflictReport.FENCED)
             while not self.is_replaced():  # noqa: ASYNC110 - another process replaces it
                 await trio.sleep(POLL)
             on_replaced()
@@ -112,7 +112,8 @@ class ConflictReporter:
             return False
         return all(mount.device != self._device for mount in mounts_at(self._mountpoint))
 
-    async def _keep_session(self, report: ConflictReport) -> None:
+    async def keep_report(self, report: ConflictReport) -> None:
+        """Show a report in `dfs health` until cancelled."""
         await self._keep_named_session(report.session_name(self._fs.session.name))
 
     async def _keep_named_session(self, name: str) -> None:
@@ -124,8 +125,8 @@ class ConflictReporter:
                     idle.follow_on_demand(lambda: False)
                     await trio.sleep_forever()
             except (Forbidden, NotFound) as e:
-                log.warning("`dfs health` cannot report the conflict of this mount: %s", e)
+                log.warning("`dfs health` cannot report the state of this mount: %s", e)
                 return
             except DfsError as e:
-                log.info("`dfs health` does not report the conflict of this mount yet: %s", e)
+                log.info("`dfs health` does not report the state of this mount yet: %s", e)
             await trio.sleep(RETRY)

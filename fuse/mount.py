@@ -600,7 +600,7 @@ def _start_image_duties(
 ) -> None:
     from dfs.fuse.image.duties import ImageDuties  # Other mounts need not load `dfs.block`.
 
-    duties = ImageDuties(fs, options.mountpoint, mount.device)
+    duties = ImageDuties(fs, options.mountpoint, mount.device, mount.conflicts.keep_report)
     run = partial(duties.run, has_predecessor=mount.has_predecessor)
     nursery.start_soon(run, mount.transport.stop)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from dfs.block import growth
+from dfs.block import growth, holding
 from dfs.block.filesystems import FILE_SYSTEMS, LOOP_FLAGS, QUEUE_SETTINGS, SECTOR_SIZE
 from dfs.block.formatting import check_file_system, make_file_system
 from dfs.block.stack import DEVICE_NODE, BlockStack, size_limit_for, stack_over
@@ -264,7 +264,7 @@ def _mount_node(stack: BlockStack, device: OpenLoop, target: Path, owner: os.sta
         os.chmod(".", 0o755, dir_fd=tmpfs)  # noqa: S103 - the node has its own mode
         os.mknod(DEVICE_NODE, stat.S_IFBLK | 0o600, os.fstat(device.fd).st_rdev, dir_fd=tmpfs)
         os.chown(DEVICE_NODE, owner.st_uid, owner.st_gid, dir_fd=tmpfs)
-        loop.keep_attached(device)
+        holding.hold(stack, tmpfs)
         linux.attach_mount(tmpfs, target)
     except OSError:
         loop.detach(device.fd)

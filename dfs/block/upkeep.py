@@ -15,7 +15,7 @@ import sys
 from enum import StrEnum, auto
 from pathlib import Path
 
-from dfs.block import freezing, growth, lifetime, trimming
+from dfs.block import freezing, growth, holding, lifetime, trimming
 from dfs.block.stack import BlockStack, stack_over
 from dfs.errors import DfsError
 from dfs.system.vfs import loop
@@ -33,6 +33,7 @@ class UpkeepAction(StrEnum):
     THAW = auto()
     GROW = auto()
     TRIM = auto()
+    HOLD = auto()
     RELEASE = auto()
     SYNC = auto()
 
@@ -62,6 +63,8 @@ def _perform(action: UpkeepAction, stack: BlockStack, image: Path) -> None:
             growth.grow(image)
         case UpkeepAction.TRIM:
             trimming.trim(stack)
+        case UpkeepAction.HOLD:
+            holding.hold_again(stack)
         case UpkeepAction.RELEASE:
             lifetime.release(stack)
         case UpkeepAction.SYNC:

@@ -16,8 +16,8 @@ from dfs.client.connect import Cluster
 from dfs.client.volumes.directory_sums import SumsReader
 from dfs.errors import Busy, DeadlineExceeded, DfsError, UnknownMethod, VolumeDeleted
 from dfs.monitor.health.directory_checks import STALE
-from dfs.monitor.health.volume_checks import NEAR
 from dfs.monitor.report import VolumeSummary
+from dfs.volume.fullness import NEAR
 from dfs.volume.held import WHOLE_VOLUME
 
 # Seconds; see `SumsReader.read`. A node renews the sums about this often by itself, and a lower age

@@ -223,6 +223,7 @@ class VolumeSummary:
     claim: str = ""  # the claim for which the CSI driver has made it, until the driver deletes it
     left_behind: bool = False  # The CSI driver has deleted it, and no snapshot needs it.
     block: str = ""  # the type of a block volume
+    silent_writer: str = ""  # the name of an exclusive session whose client is out of contact
 
     @property
     def counted_bytes(self) -> int:

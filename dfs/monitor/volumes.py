@@ -171,6 +171,7 @@ class VolumeTracker:
         volume.seq = position.seq
         volume.leader = position.node if position.is_leader else ""
         volume.clients = _clients(summary.sessions)
+        volume.silent_writer = _silent_writer(summary.sessions)
         if not summary.sessions:
             self._idle[key] = position
         return None
@@ -207,6 +208,11 @@ def _clients(sessions: tuple[volume_rpc.SummarizedSession, ...]) -> list[ClientA
         for s in sessions
         if s.idle is not None and s.idle <= SESSION_TIMEOUT and s.name != SESSION_NAME
     ]
+
+
+def _silent_writer(sessions: tuple[volume_rpc.SummarizedSession, ...]) -> str:
+    silent = (s for s in sessions if s.idle is not None and s.idle > SESSION_TIMEOUT)
+    return next((s.name for s in silent if s.mode == "rwx"), "")
 
 
 def _peer(report: GeoReport, name: str, role: str, now: int) -> PeerState:

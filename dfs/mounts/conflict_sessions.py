@@ -2,7 +2,8 @@
 
 A mount that has lost changes or locks opens a read-only session, whose name says so. That needs
 only the mount's own grant, and no new request or format. The report ends with the session, so a
-dead machine leaves nothing behind that an operator would have to clear.
+dead machine leaves nothing behind that an operator would have to clear. The mount of a block
+volume reports a full file system in the same way.
 
 The mount service reports for its mounts. It also names each Kubernetes pod whose mount no longer
 works, which the failover controller then restarts.
@@ -20,6 +21,8 @@ class ConflictReport(Enum):
 
     FENCED = "fenced after a conflict: "
     REOPENED = "reopened after a conflict: "
+    FULL = "full file system: "
+    NEARLY_FULL = "nearly full file system: "
 
     def session_name(self, mount_session: str) -> str:
         """Derive the name from that of the mount, so that all its processes use the same one."""

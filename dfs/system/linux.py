@@ -24,6 +24,7 @@ _FSPICK_EMPTY_PATH, _FSCONFIG_CMD_RECONFIGURE = 8, 7
 _AT_FDCWD, _AT_STATX_DONT_SYNC = -100, 0x4000  # <linux/fcntl.h>
 _OPEN_TREE, _OPEN_TREE_CLONE, _AT_EMPTY_PATH = 428, 1, 0x1000
 _STATX_SIZE, _STATX_DEVICE_OFFSET = 256, 136  # <linux/stat.h>
+_IN_UNMOUNT = 0x2000  # <linux/inotify.h>
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -134,6 +135,20 @@ def clone_mount(directory: int) -> int:
     """COMPAT(0.6): the descriptor of a bind mount of a directory, which is in no mount table."""
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_EMPTY_PATH
     return _checked(_libc.syscall(_OPEN_TREE, directory, b"", flags))
+
+
+def watch_unmount(file: int) -> int:
+    """A descriptor that is readable once an open file's file system has ended; raises `OSError`.
+
+    The descriptor does not keep that file system mounted.
+    """
+    events = _checked(_libc.inotify_init1(os.O_CLOEXEC))
+    try:
+        _checked(_libc.inotify_add_watch(events, b"/proc/self/fd/%d" % file, _IN_UNMOUNT))
+    except OSError:
+        os.close(events)
+        raise
+    return events
 
 
 def copy_file(source: int, target: int) -> None:

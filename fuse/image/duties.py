@@ -24,11 +24,13 @@ import trio
 
 from dfs.base.backoff import backoff
 from dfs.block import lifetime
-from dfs.block.stack import stack_over
+from dfs.block.stack import BlockStack, stack_over
 from dfs.block.upkeep import UpkeepAction, upkeep_command
 from dfs.client.filesystem import FileSystem
 from dfs.errors import DfsError
+from dfs.fuse.image.fullness import KeepReport, report_fullness
 from dfs.mounts.upload_note import UploadNote, is_self_uploading
+from dfs.system.vfs.mountinfo import has_source
 from dfs.volume.items import QUOTA_KEY
 
 log = logging.getLogger(__name__)
@@ -41,8 +43,11 @@ RETRY_PAUSE = (1.0, 60.0)  # seconds after a failed action: the first and the lo
 class ImageDuties:
     """The background work of one image mount, whose FUSE file system has the number `device`."""
 
-    def __init__(self, fs: FileSystem, mountpoint: str, device: str) -> None:
+    def __init__(
+        self, fs: FileSystem, mountpoint: str, device: str, keep_report: KeepReport
+    ) -> None:
         self._fs = fs
+        self._keep_report = keep_report
         self._point = Path(mountpoint)
         self._device = device
         self._size_changed = trio.Event()
@@ -60,28 +65,39 @@ class ImageDuties:
                 self._size_changed.set()
             while lifetime.is_reserved(self._point):  # noqa: ASYNC110 - another process has the lock
                 await trio.sleep(POLL)
-            if not self._fs.read_only:
-                nursery.start_soon(self._follow_size)
-                nursery.start_soon(self._trim)
-                nursery.start_soon(self._show_progress)
-            await self._wait_until_unused()
+            if stack := stack_over(self._device):
+                if has_source(stack.raw_source):
+                    nursery.start_soon(self._keep_held, stack, has_predecessor)
+                if not self._fs.read_only:
+                    nursery.start_soon(self._follow_size)
+                    nursery.start_soon(self._trim)
+                    nursery.start_soon(self._show_progress, stack)
+                    nursery.start_soon(report_fullness, stack, self._keep_report)
+                await self._wait_until_unused(stack)
             nursery.cancel_scope.cancel()
         log.info("no loop device uses the image: unmounting")
         stop()
 
-    async def _wait_until_unused(self) -> None:
-        stack = stack_over(self._device)
-        while stack is not None and stack.is_attached():
+    async def _keep_held(self, stack: BlockStack, has_predecessor: bool) -> None:
+        """Restore what `dfs.block.holding` has set up for a raw device."""
+        if has_predecessor:  # The holder may have ended with the predecessor's container.
+            await self._perform(UpkeepAction.HOLD)
+        while True:
+            if stack.loop.setting("autoclear") and has_source(stack.raw_source):
+                await self._perform(UpkeepAction.HOLD)
+            await trio.sleep(POLL)
+
+    async def _wait_until_unused(self, stack: BlockStack) -> None:
+        while stack.is_attached():
             if lifetime.awaits_release(stack):
                 await self._perform(UpkeepAction.RELEASE)
             await trio.sleep(POLL)
 
-    async def _show_progress(self) -> None:
+    async def _show_progress(self, stack: BlockStack) -> None:
         """The kernel may have gigabytes to write, which takes long even if no upload is slow."""
-        stack = stack_over(self._device)
         before = None
         with contextlib.closing(UploadNote()) as note:
-            while stack is not None and stack.is_attached():
+            while stack.is_attached():
                 finished = stack.loop.finished_writes()
                 if before not in (None, finished):
                     note.renew()

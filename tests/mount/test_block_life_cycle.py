@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dfs.block import freezing, growth, lifetime, trimming
+from dfs.block import freezing, growth, holding, lifetime, trimming
 from dfs.block.stack import stack_at
 from dfs.system.command_line import command_line
 from dfs.system.progress import with_descendants
@@ -267,3 +267,53 @@ def test_a_plain_umount_ends_the_image_mount(blocks, fs_type):
     supervisor = supervisor_of(target)
     run("umount", target)
     wait_until(lambda: not any(command_line(supervisor)))
+
+
+def holders_of(stack):
+    def has_device(pid):
+        with contextlib.suppress(OSError):  # The process has ended.
+            return any(str(fd.readlink()) == stack.loop.path for fd in pid.glob("fd/*"))
+
+    heads = (p for p in Path("/proc").glob("[0-9]*") if command_line(int(p.name))[:1] == [b"head"])
+    return [int(pid.name) for pid in heads if has_device(pid)]
+
+
+def test_a_raw_device_stays_attached_for_as_long_as_a_mount_has_its_node(blocks):
+    volume = blocks.create("raw", "16M")
+    target = blocks.mount(volume)
+    stack = stack_at(target)
+    run("losetup", "--detach", stack.loop.path)
+    assert stack.is_attached()
+    wait_until(lambda: stack.loop.setting("autoclear") == 0)
+
+    (holder,) = holders_of(stack)
+    os.kill(holder, signal.SIGKILL)  # as the end of the mount's container does
+    wait_until(lambda: not holders_of(stack))
+    blocks.cluster.dfs("mount", "--upgrade", volume, target)
+    wait_until(lambda: holders_of(stack))
+    holding.hold_again(stack)
+    assert len(holders_of(stack)) == 1
+
+    bound = blocks.directory()
+    run("mount", "--bind", target, bound)
+    run("umount", target)
+    run("losetup", "--detach", stack.loop.path)
+    write_synced(bound / "device", b"still here")
+    assert image_of(bound).read_bytes().startswith(b"still here")
+    run("umount", bound)
+    wait_until(lambda: not stack.is_attached())
+
+
+def test_health_reports_a_full_file_system_until_it_has_room(blocks):
+    def is_reported():
+        lines = blocks.cluster.dfs("health", check=False).stdout.splitlines()
+        return any(f"{volume}: mount {target}" in line for line in lines)
+
+    volume = blocks.create(size="32M")
+    target = blocks.mount(volume)
+    assert subprocess.run(["fallocate", "-l", "32M", target / "file"], check=False).returncode
+    run("sync", "--file-system", target)
+    wait_until(is_reported)
+    (target / "file").unlink()
+    run("sync", "--file-system", target)
+    wait_until(lambda: not is_reported())

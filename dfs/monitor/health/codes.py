@@ -515,6 +515,17 @@ _TYPES = (
         "troubleshooting.md#a-fenced-mount",
     ),
     CheckType(
+        "BLOCK_VOLUME_SILENT",
+        WARNING,
+        "The mount of a block volume is out of contact",
+        "The leader has accepted no request of the mount for 15 s. Its user has lost the grant or"
+        " the credential, or its machine is down or cut off. Its I/O waits, and after five minutes"
+        " of refusals its device fails for good.",
+        "See the mount's log and `dfs user list`, and restore the grant or the network. If the"
+        " mount is gone, mount the volume again, or end its session with `dfs client evict`.",
+        "reference/block-volumes.md#outages-and-fences",
+    ),
+    CheckType(
         "MOUNT_CONFLICT",
         WARNING,
         "A mount has lost changes or locks to another client",
@@ -538,7 +549,8 @@ _TYPES = (
         WARNING,
         "A volume has reached its quota",
         "A volume uses 99 % of its quota of bytes or files, or over 90 % with less than 1 MiB"
-        " left. Writes that do not fit fail with EDQUOT.",
+        " left. Writes that do not fit fail with EDQUOT. For a block volume, this concerns its"
+        " file system while that is mounted for writing, and the error is ENOSPC.",
         "Delete files, or raise the quota with `dfs volume set`.",
         "volumes.md",
     ),
@@ -583,7 +595,8 @@ _TYPES = (
         "QUOTA_NEAR",
         WARNING,
         "A volume is close to its quota",
-        "A volume uses 90 % of its quota of bytes or files.",
+        "A volume uses 90 % of its quota of bytes or files, or a mounted block volume uses 90 % of"
+        " its file system.",
         "Delete files, or raise the quota with `dfs volume set`.",
         "volumes.md",
     ),

@@ -19,12 +19,16 @@ from dfs.monitor.observation import ClusterObservation, Finding
 from dfs.monitor.report import VolumeSummary
 from dfs.monitor.volume_states import availability_with_room, unreachable_data, write_obstacle
 from dfs.mounts.conflict_sessions import ConflictReport, parse_conflict_report
+from dfs.volume.fullness import fullness
 
-NEAR, REACHED = 0.9, 0.99  # of a quota
-LARGEST_WRITE = 1 << 20  # bytes; a refused write leaves up to this much of the quota unused
 MAX_LAG = 60.0  # seconds
 RECENT_WRITES = 32  # copies that a server may lack because their writers did not wait for it
-_CONFLICT_CODES = {ConflictReport.FENCED: "MOUNT_FENCED", ConflictReport.REOPENED: "MOUNT_CONFLICT"}
+_CONFLICT_CODES = {
+    ConflictReport.FENCED: "MOUNT_FENCED",
+    ConflictReport.REOPENED: "MOUNT_CONFLICT",
+    ConflictReport.FULL: "QUOTA_REACHED",
+    ConflictReport.NEARLY_FULL: "QUOTA_NEAR",
+}
 
 
 def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
@@ -37,12 +41,16 @@ def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
     for volume in seen.volumes:
         for code, text in (*_quota(volume), *_replication(volume)):
             yield code, volume.name, text
+        if volume.block and volume.silent_writer:
+            mount = parse_session_name(volume.silent_writer)
+            where = f" on {mount.host}" if mount.host else ""
+            yield "BLOCK_VOLUME_SILENT", volume.name, printable(mount.program + where)
         if volume.invalid_settings:
             yield "SETTING_INVALID", volume.name, "; ".join(volume.invalid_settings)
 
 
 def _mount_conflicts(seen: ClusterObservation) -> Iterator[Finding]:
-    """Report the mounts that announce a conflict through the name of a read-only session."""
+    """Report what mounts announce through the name of a read-only session."""
     sessions = [*seen.granted_sessions]
     for volume in seen.volumes:
         readers = (client for client in volume.clients if client.mode == "ro")
@@ -179,23 +187,11 @@ def _stripes(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _quota(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
-    if volume.block:  # Its quota is the size of its image, which may be written completely.
+    if volume.block:  # Its image may be written completely, so its mount reports instead.
         return
     used = volume.held_bytes or 0, volume.inodes or 0  # `bytes` includes holes.
     for reached, text in fullness(*used, volume.quota_bytes, volume.quota_inodes):
         yield "QUOTA_REACHED" if reached else "QUOTA_NEAR", text
-
-
-def fullness(
-    size: int, inodes: int, quota_bytes: int, quota_inodes: int
-) -> Iterator[tuple[bool, str]]:
-    """For each limit that is nearly used up, yield whether it is reached, and the figures."""
-    for used, quota, slack, text in (
-        (size, quota_bytes, LARGEST_WRITE, f"{human_size(size)} of {human_size(quota_bytes)}"),
-        (inodes, quota_inodes, 0, f"{inodes} of {quota_inodes} files"),
-    ):
-        if quota and used >= NEAR * quota:
-            yield used >= REACHED * quota or quota - used < slack, text
 
 
 def _replication(volume: VolumeSummary) -> Iterator[tuple[str, str]]:

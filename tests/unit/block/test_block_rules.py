@@ -5,9 +5,13 @@ import random
 import pytest
 
 from dfs.block.building import TargetOptions
+from dfs.block.filesystems import FILE_SYSTEMS
 from dfs.block.options import IMPLIED, REFUSED, divide
 from dfs.errors import InvalidArgument
+from dfs.fuse.image.fullness import report_for
 from dfs.fuse.image.replay import SECTOR, SectorOverlay
+from dfs.mounts.conflict_sessions import ConflictReport
+from dfs.mounts.fstab import program_arguments
 from dfs.mounts.mount_options import MOUNT_OPTIONS
 from dfs.volume.block import MAX_SIZE, check_clone, check_limits
 
@@ -19,6 +23,25 @@ def test_every_mount_option_has_a_chosen_meaning():
     left = {option.key for option in MOUNT_OPTIONS if f"--{option.name}" not in decided}
     for_the_image = "at after_conflict require_encryption metrics cache cache_dir cache_size source"
     assert left - set(TargetOptions._fields) == set(for_the_image.split())
+
+
+def test_the_options_that_dfs_sets_itself_are_accepted():
+    assert not program_arguments(one for kind in FILE_SYSTEMS.values() for one in kind.options)
+    with pytest.raises(InvalidArgument, match="no option nodiscard"):
+        program_arguments(["nodiscard"])
+
+
+@pytest.mark.parametrize(
+    ("free_blocks", "free_inodes", "report"),
+    [
+        (11_000, 11, None),
+        (10_000, 11, ConflictReport.NEARLY_FULL),
+        (1_000, 11, ConflictReport.FULL),
+        (11_000, 0, ConflictReport.FULL),
+    ],
+)
+def test_a_file_system_is_full_by_its_blocks_or_its_inodes(free_blocks, free_inodes, report):
+    assert report_for(4096, 100_000, free_blocks, 100, free_inodes) == report
 
 
 @pytest.mark.parametrize(
