@@ -91,14 +91,19 @@ class ImagePace:
     async def _make_room(self, length: int) -> None:
         """Wait for room. One flush or commit is enough, so that other requests starve no write.
 
-        The write itself meets any error of the commit.
+        The commit runs in the background, and a later write meets its error.
         """
-        files = self._files
+        uploads = self._files.uploads
+        has_committed = False
         while not self._has_room(length):
             if self._flushes:
                 await self._flushes[0].wait()
                 return
-            if not files.uploads.bytes:  # Only a commit sends incomplete windows.
-                await files.writeback.commit_each(files.dirty.files.values())
+            if uploads.bytes:
+                await uploads.wait_below(uploads.bytes - 1)
+            elif has_committed:
                 return
-            await files.uploads.wait_below(files.uploads.bytes - 1)
+            else:  # Only a commit sends incomplete windows.
+                has_committed = True
+                for file in [*self._files.dirty.files.values()]:
+                    await self._files.writeback.start_commit(file)

@@ -334,7 +334,7 @@ class WriteBack:
         age = self._clock.monotonic() - file.dirty_since  # negative while a retry is delayed
         return age >= STREAM_AGE or (age >= 0 and buffer.size >= self._dirty.limit // STREAM_SHARE)
 
-    async def _start_commit(self, file: OpenFile) -> None:
+    async def start_commit(self, file: OpenFile) -> None:
         """Commit in the background. Return as soon as the commit has chosen its writes."""
         begun = trio.Event()
 
@@ -380,7 +380,7 @@ class WriteBack:
             with as_one_call():
                 await self._commit_below_limit(file, coming, paced=paced)
         elif paced and self._is_stream_due(file):
-            await self._start_commit(file)
+            await self.start_commit(file)
         retained = self._session.retained_bytes
         if retained and not dirty.allowance.allows(dirty.size + coming + retained):
             await self._session.commit_pending()
