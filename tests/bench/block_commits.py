@@ -3,7 +3,7 @@
     .venv/bin/python tests/bench/block_commits.py [--mbit N] [--mib N] [--types a,b] [--runs N]
 
 The machines are those of `rivals.py`, and the limit applies to the client's link.  The database
-commits a row every 50 ms, and checkpoints its WAL after every tenth, which takes more flushes.
+commits a row every 50 ms, and checkpoints its WAL at every tenth page, which takes more flushes.
 """
 
 import argparse
