@@ -13,11 +13,11 @@ import trio
 
 from dfs.base.formatting import human_duration
 from dfs.client.connect import Cluster
+from dfs.client.data.quotas.fullness import NEAR
 from dfs.client.volumes.directory_sums import SumsReader
 from dfs.errors import Busy, DeadlineExceeded, DfsError, UnknownMethod, VolumeDeleted
 from dfs.monitor.health.directory_checks import STALE
 from dfs.monitor.report import VolumeSummary
-from dfs.volume.fullness import NEAR
 from dfs.volume.held import WHOLE_VOLUME
 
 # Seconds; see `SumsReader.read`. A node renews the sums about this often by itself, and a lower age

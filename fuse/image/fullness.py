@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from dfs.block.stack import BlockStack, is_raw, stack_at
+from dfs.client.data.quotas.fullness import fullness
 from dfs.mounts.conflict_sessions import ConflictReport
-from dfs.volume.fullness import fullness
 
 log = logging.getLogger(__name__)
 

@@ -9,6 +9,7 @@ import trio
 
 from dfs.base.formatting import human_duration, printable
 from dfs.client.connect import Cluster
+from dfs.client.data.quotas.fullness import fullness
 from dfs.client.volumes.directory_sums import SumsReader
 from dfs.client.volumes.quota_settings import locate_quotas
 from dfs.errors import DfsError, VolumeDeleted
@@ -16,7 +17,6 @@ from dfs.monitor.observation import ClusterObservation, Finding
 from dfs.monitor.replicas import ReplicaPosition, best_replicas, peek
 from dfs.monitor.report import VolumeSummary
 from dfs.volume.directory_quotas import DirectoryQuota, decode_quotas
-from dfs.volume.fullness import fullness
 
 MAX_AGE, WAIT = 30.0, 1.0  # seconds; see `SumsReader.read`
 STALE = 300.0  # seconds after which outdated sums raise DIRECTORY_SUMS_STALE

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from dfs.base.formatting import human_size
+from dfs.client.data.quotas.fullness import NEAR
 from dfs.monitor.observation import ClusterObservation, Finding
-from dfs.volume.fullness import NEAR
 
 if TYPE_CHECKING:
     from dfs.wire.reports.node_status import KeyspaceEstimate

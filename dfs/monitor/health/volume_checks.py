@@ -11,6 +11,7 @@ from dfs.admin.backups.policies import subject_of
 from dfs.admin.storage.schemes import describe_scheme, stored_schemes
 from dfs.base.formatting import count, human_duration, human_size, printable
 from dfs.client.capacity import is_full
+from dfs.client.data.quotas.fullness import fullness
 from dfs.client.registry import CREATED
 from dfs.client.session.naming import parse_session_name
 from dfs.cluster.map import CHUNK, METADATA
@@ -19,7 +20,6 @@ from dfs.monitor.observation import ClusterObservation, Finding
 from dfs.monitor.report import VolumeSummary
 from dfs.monitor.volume_states import availability_with_room, unreachable_data, write_obstacle
 from dfs.mounts.conflict_sessions import ConflictReport, parse_conflict_report
-from dfs.volume.fullness import fullness
 
 MAX_LAG = 60.0  # seconds
 RECENT_WRITES = 32  # copies that a server may lack because their writers did not wait for it
