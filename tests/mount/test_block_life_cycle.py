@@ -300,8 +300,10 @@ def test_a_raw_device_stays_attached_for_as_long_as_a_mount_has_its_node(blocks)
     run("losetup", "--detach", stack.loop.path)
     write_synced(bound / "device", b"still here")
     assert image_of(bound).read_bytes().startswith(b"still here")
+    supervisor = supervisor_of(bound)
     run("umount", bound)
-    wait_until(lambda: not stack.is_attached())
+    wait_until(lambda: not any(command_line(supervisor)))
+    assert not stack.is_attached()
 
 
 def test_health_reports_a_full_file_system_until_it_has_room(blocks):
