@@ -77,7 +77,7 @@ def device_at(path: str, volume: str) -> str:
 def block_targets(staging: str, volume: str) -> list[str]:
     """Return the paths at which pods have the block volume that is staged at a path."""
     where = at(staging, volume)
-    stack = where and stack_at(where)
+    stack = None if where is None else stack_at(where)
     if where is None or stack is None:
         return []
     points = (Path(mount.point) for mount in stack.targets())
