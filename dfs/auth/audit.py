@@ -16,14 +16,13 @@ show, so the log contains no secrets.
 
 import datetime as dt
 import json
-import logging
 import math
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from logging.handlers import WatchedFileHandler
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from dfs.auth.audit_file import AuditFile
 from dfs.auth.credentials import OPERATOR, USER
 from dfs.base.clock import Clock
 from dfs.errors import ConfigError, DfsError
@@ -54,7 +53,7 @@ class AuditLog:
     """Appends audit records to one file."""
 
     def __init__(self, path: Path, clock: Clock, *, opens: bool = False) -> None:
-        """Open the file, and reopen it whenever it is rotated; raises `ConfigError`.
+        """Create the file, which may be rotated at any time; raises `ConfigError`.
 
         With `opens`, requests that open a volume are logged too.
         """
@@ -65,8 +64,7 @@ class AuditLog:
         }
         self._clock = clock
         try:
-            path.touch(mode=0o600)
-            self._file = WatchedFileHandler(path, encoding="utf-8")
+            self.file = AuditFile(path)
         except OSError as e:
             raise ConfigError(f"the audit log {path} cannot be written: {e.strerror}") from e
 
@@ -113,8 +111,7 @@ class AuditLog:
         self.write(who, source, {"refused": method})
 
     def close(self) -> None:
-        """Close the file; the next line would open it again."""
-        self._file.close()
+        """COMPAT(0.6): do nothing, because the file is open only while a line is written."""
 
     def write(self, who: str, source: str, what: AuditFields) -> None:
         """Append a line with the fields `what`."""
@@ -122,7 +119,7 @@ class AuditLog:
         text = json.dumps(_as_json(line), ensure_ascii=False)
         if not text.isprintable():  # Readers take U+2028 and others for the end of a line.
             text = "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
-        self._file.emit(logging.makeLogRecord({"msg": text}))
+        self.file.append(text)
 
 
 def _declared_fields(

@@ -250,6 +250,7 @@ class _Daemon:
             service = self.make(env, self.number, keeper)
             if self.audit is not None:
                 self.audit.add_decoders(service.audit_decoders())
+                service.health.advise(self.audit.file.problem, code="AUDIT_LOG_FAILING")
             disk_watchdog = DiskWatchdog(
                 self.number, self.role, Path(disk.path()), service.health, keeper, make_endpoint
             )

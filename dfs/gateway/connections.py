@@ -14,7 +14,8 @@ import h11
 import trio
 
 from dfs.gateway.workers import WorkerGroup
-from dfs.system.network.http_connection import ClientGone, HttpConnection
+from dfs.system.network.http_connection import CHANGE_DEADLINE, ClientGone, HttpConnection
+from dfs.system.network.tcp_state import peer_state
 
 log = logging.getLogger(__name__)
 
@@ -70,6 +71,10 @@ class GatewayConnections(abc.ABC, Generic[C]):
         )
         if isinstance(plain, trio.SocketStream):
             connection.tcp = plain
+            # The first read lets a proxy send more of a large request, which would then look new.
+            if peer_state(plain).silence > CHANGE_DEADLINE:
+                log.info("the connection from %s has waited too long to be served", connection.peer)
+                return
         try:
             with connection.scope:
                 await self._serve_requests(handler, connection)

@@ -106,7 +106,7 @@ class BasicAuthenticator:
                 f"The grants of user {key.user} have expired. Extend them with `dfs user grant`.",
             )
         else:
-            self._key_use.note(key, grants, peer)
+            self._key_use.note(key, peer)
             return KvCaller(key, grants, peer, self._audit)
         if self._audit is not None:
             what = {"refused": "kv-http.authenticate", "access_key": key.id, "error": error.code}

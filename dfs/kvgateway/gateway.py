@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import h11
 import trio
@@ -12,6 +13,7 @@ from dfs.base.formatting import printable
 from dfs.client.keys.store import KeyStore
 from dfs.errors import leaves
 from dfs.kvgateway.auth import BasicAuthenticator, refuse_cross_site
+from dfs.kvgateway.departures import WatchedChange
 from dfs.kvgateway.errors import as_http_error
 from dfs.kvgateway.http import KvConnection, KvConnectionTable
 from dfs.kvgateway.memory import SMALL_RESPONSE, BodyMemory
@@ -44,6 +46,7 @@ class KvGateway:
         """`store` must be connected with operator access."""
         self._connections = connections
         self._authenticator = BasicAuthenticator(store.cluster, store.timeout, audit)
+        self._rpc = store.cluster.rpc
         self._operations = KvOperations(store)
         self._memory = BodyMemory()
         self._description = json_response(description())
@@ -91,15 +94,17 @@ class KvGateway:
             route.check(request := KvRequest.parse(http.target, headers))
             length = int(headers.get("content-length", 0))  # h11 has validated it
 
+            change = WatchedChange(connection, self._rpc) if route.writes else None
+
             async def read_body() -> bytes:
                 """Each operation calls this just before its request to the cluster."""
                 body = await connection.whole_body(length, reserve)
-                if route.writes:
-                    await connection.require_waiting()
+                if change is not None:
+                    await change.begin()
                 return body
 
-            call = KvHttpCall(request, caller, read_body)
-            response = await self._operations.run(route, call)
+            run = partial(self._operations.run, route, KvHttpCall(request, caller, read_body))
+            response = await (run() if change is None else change.run(run))
             if len(response.body) > SMALL_RESPONSE:
                 reserve(len(response.body))
         except Exception as e:

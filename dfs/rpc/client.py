@@ -51,7 +51,7 @@ from dfs.rpc.flow.meter import ConnectionMeter
 from dfs.rpc.flow.progress import CANCEL_GRACE, CHECK_INTERVAL, CallProgress, first_check
 from dfs.rpc.flow.round_trips import NOTICEABLE, LongRoundTrips
 from dfs.rpc.flow.slow_requests import SlowRequests
-from dfs.rpc.flow.tcp_state import read_tcp_state
+from dfs.rpc.flow.tcp_state import read_tcp_state, unacknowledged_bytes
 from dfs.rpc.flow.traffic_class import BULK_SIZE, DATA_CLASSES, TrafficClass
 from dfs.rpc.timers import Timer, Timers
 from dfs.rpc.tls import DoesNotEncrypt, TlsChannel
@@ -452,6 +452,18 @@ class Link:
             return
         log.info("%s acknowledged nothing for %.1f s", self.address, silent_seconds)
         channel.abort()
+
+    def reset_if_silent(self, since: float) -> None:
+        """Discard the bytes that wait for a host which has acknowledged nothing since that time.
+
+        The other requests of the connection fail as interrupted. The time is trio's.
+        """
+        channel = self._channel
+        if channel is None or not unacknowledged_bytes(channel.sock):
+            return
+        silent_seconds = read_tcp_state(channel.sock).ms_since_acknowledgement / 1000
+        if silent_seconds + _JIFFIES >= trio.current_time() - since:
+            self._replace()
 
     def _fail(self, pending: PendingRequest, error: DfsError) -> None:
         if pending.timer is not None:

@@ -27,7 +27,6 @@ _JOBS = {
     "strict-expiry",
     *WorkerName,
 }
-_S3_GATEWAY = "dfs s3 serve["  # It needs volumes, even if it has been idle since the nodes started.
 
 
 class ConnectedProgram(NamedTuple):
@@ -36,12 +35,11 @@ class ConnectedProgram(NamedTuple):
     name: str
     host: str  # empty on a Unix socket
     release: str  # empty up to release 0.2
-    uses_volumes: bool
 
     @property
     def needs_older_format(self) -> bool:
-        """Whether the switch to the newest format ends its access. Keys stay accessible."""
-        return self.uses_volumes and not knows_format_6(self.release)
+        """Whether the switch to the newest format ends its access to volumes and strict keys."""
+        return not knows_format_6(self.release)
 
     def __str__(self) -> str:
         place = f" at {self.host}" if self.host else ""
@@ -51,13 +49,7 @@ class ConnectedProgram(NamedTuple):
 def programs_among(rows: Iterable[ClientRelease], cluster: ClusterMap) -> list[ConnectedProgram]:
     """Merge the clients that the metadata nodes have listed."""
     own = _JOBS | {f"{node.name}/{role}" for node in cluster.nodes for role in ROLES}
-    uses_volumes: dict[tuple[str, str, str], bool] = {}
-    for row in rows:
-        if row.name not in own:
-            key = row.name, row.host, row.release
-            uses = bool(row.volumes) or row.name.startswith(_S3_GATEWAY)
-            uses_volumes[key] = uses_volumes.get(key, False) or uses
-    return [ConnectedProgram(*key, uses) for key, uses in sorted(uses_volumes.items())]
+    return sorted({ConnectedProgram(x.name, x.host, x.release) for x in rows if x.name not in own})
 
 
 async def connected_programs(
@@ -93,15 +85,19 @@ def describe_programs(programs: list[ConnectedProgram]) -> str:
     return "; ".join(map(str, programs[:NAMED])) + (f"; and {more} more" if more > 0 else "")
 
 
-async def refuse_if_clients_break(rpc: Rpc, get_map: Callable[[], ClusterMap]) -> None:
-    """Raise `ConfigError` unless all connected programs can use the newest format."""
+async def refuse_if_clients_break(rpc: Rpc, get_map: Callable[[], ClusterMap], caller: str) -> None:
+    """Raise `ConfigError` unless all connected programs can use the newest format.
+
+    `caller` is the `RequestContext.peer` of the command that switches, which ends afterwards.
+    """
     programs, failed = await connected_programs(rpc, get_map())
     if failed:
         raise ConfigError(
             f"the cluster keeps its format, because {'; '.join(failed)}: upgrade and start all"
             " metadata nodes, then try again"
         )
-    if older := [program for program in programs if program.needs_older_format]:
+    caller_name, _, _ = caller.rpartition("@")
+    if older := [x for x in programs if x.needs_older_format and x.name != caller_name]:
         raise ConfigError(
             "the cluster keeps its format, because these clients could no longer open volumes:"
             f" {describe_programs(older)}. Upgrade or stop them and try again, or pass --force"

@@ -114,6 +114,11 @@ class LinkPool:
         for link in (*self._links.values(), *self._lanes):
             link.review()
 
+    def reset_silent_links(self, since: float) -> None:
+        """Call `Link.reset_if_silent` for all links."""
+        for link in self._links.values():
+            link.reset_if_silent(since)
+
     def breakers(self) -> dict[str, BreakerStatistics]:
         """State of the circuit breaker of every peer."""
         return {address: b.statistics() for address, b in self._breakers.items()}

@@ -38,8 +38,8 @@ ROW = b"nformat"
 TIMEOUT = 2.0  # seconds for one node's reply
 SURVEY_INTERVAL = 60.0  # seconds
 
-# Raises `ConfigError` if the newest format would break a connected program.
-ClientCheck = Callable[[], Awaitable[None]]
+# Raises `ConfigError` if the newest format would break a program other than the given peer.
+ClientCheck = Callable[[str], Awaitable[None]]
 
 
 def stored_format(store: Store) -> int:
@@ -130,7 +130,7 @@ class RegisterFormatSwitch:
                     " upgrade and start all metadata nodes, then try again"
                 )
             if self._check_clients is not None and not request.force:
-                await self._check_clients()
+                await self._check_clients(ctx.peer)
             obstacles = await self._switch()
         if obstacles and knows_format_6(ctx.release):  # COMPAT(0.5): its command expects one field.
             return kv_rpc.KvUpgradeReply(self.in_use, tuple(sorted(obstacles))), b""

@@ -445,3 +445,26 @@ async def test_reuse_starts_again_after_a_long_stretch_without_a_match():
         TARGET.write_bytes(bytes(changed) + data[changed:])
         assert (await source.get()).bytes_reused == 8 * MIB
         assert digest(TARGET.read_bytes()) == digest(data)
+
+
+async def test_a_slow_sync_of_the_whole_disk_is_not_repeated_at_once(monkeypatch):
+    calls = []
+
+    async def wait_for_other_programs(descriptor):
+        calls.append(descriptor)
+        await trio.sleep(2 * sync_batches.SLOW_SYNC)
+        return True
+
+    device = os.stat(".").st_dev
+    disk = SimpleNamespace(device=f"{os.major(device)}:{os.minor(device)}", kind="ext4")
+    monkeypatch.setattr(sync_batches, "mounts", lambda: [disk])
+    monkeypatch.setattr(sync_batches, "_sync_all", wait_for_other_programs)
+    monkeypatch.setattr(os, "fdatasync", lambda _: None)
+    count = 4 * sync_batches.MAX_FILES
+    async with stored(b"") as source:
+        await make_directories(source.fs, b"/d")
+        for number in range(count):
+            await write_path(source.fs, b"/d/%d" % number, b"small")
+        await source.get(b"/d")
+    assert len(os.listdir("d")) == count
+    assert 1 <= len(calls) <= 2  # A second batch may have been full before the first one ended.

@@ -8,6 +8,8 @@ such a process starts. No file of the old release changes.
 
 import os
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from dfs.admin.mounting import upgrade_hook
@@ -21,36 +23,41 @@ _STAGED = ".new"
 _REMOUNT = "unmount the volume and mount it again"
 
 
-def hand_over(supervisor: int) -> None:
-    """Make a supervisor start its processes from this installation from now on.
+def hand_over(supervisor: int) -> Callable[[], None]:
+    """Make a supervisor start its processes from this installation. Return how to undo that.
 
     Raises `ConfigError` if the caller may not change the supervisor's environment, or `OSError`.
     """
     arguments = command_line(supervisor)
     if not arguments or not _sees_this_installation(supervisor):
-        return  # It has ended, or it runs in a container, whose image decides on the release.
+        return lambda: None  # It has ended, or it runs in a container, whose image decides.
     programs = Path(os.fsdecode(arguments[0])).parent
     environment = programs.parent
     packages = next(environment.glob("lib/python*/site-packages"), None)
-    if programs.resolve() == Path(sys.executable).parent.resolve():
-        if packages is not None and (link := _link_of(supervisor, packages)).is_symlink():
-            link.unlink()  # The mount returns from another installation.
-        return
+    is_own = programs.resolve() == Path(sys.executable).parent.resolve()
     if packages is None or not (environment / "pyvenv.cfg").exists():
+        if is_own:
+            return lambda: None
         raise ConfigError(
             f"the mount runs from {environment}, which is not a virtual environment: {_REMOUNT}"
         )
-    link = _link_of(supervisor, packages)
-    _install_hook(packages, link.parent)
-    staged = link.with_name(link.name + _STAGED)
+    link = packages / f"{HOOK}{upgrade_hook.LINKS}" / upgrade_hook.identity(supervisor)
+    before = link.readlink() if link.is_symlink() else None
+    if not is_own:
+        _install_hook(packages, link.parent)
+    _point(link, None if is_own else Path(sys.executable))
+    return partial(_point, link, before)
+
+
+def _point(link: Path, interpreter: Path | None) -> None:
     with errors_named(link):
-        staged.unlink(missing_ok=True)
-        staged.symlink_to(sys.executable)
-        staged.replace(link)
-
-
-def _link_of(supervisor: int, packages: Path) -> Path:
-    return packages / f"{HOOK}{upgrade_hook.LINKS}" / upgrade_hook.identity(supervisor)
+        if interpreter is not None:
+            staged = link.with_name(link.name + _STAGED)
+            staged.unlink(missing_ok=True)
+            staged.symlink_to(interpreter)
+            staged.replace(link)
+        elif link.is_symlink():
+            link.unlink()
 
 
 def _sees_this_installation(pid: int) -> bool:

@@ -183,8 +183,17 @@ def upgrade_mount(where: Path) -> None:
     servers = servers_of(supervisor)
     if not supervisor or b"--survive" not in command_line(supervisor) or not servers:
         raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
-    hand_over(supervisor)
-    os.kill(supervisor, signal.SIGUSR1)  # asks it to replace its child
+    undo_handover = hand_over(supervisor)
+    try:
+        os.kill(supervisor, signal.SIGUSR1)  # asks it to replace its child
+        _wait_for_successor(path, supervisor, servers)
+    except (DfsError, OSError, KeyboardInterrupt):
+        if servers_of(supervisor) == servers:  # After a crash, its own release must replace it.
+            undo_handover()
+        raise
+
+
+def _wait_for_successor(path: Path, supervisor: int, servers: list[int]) -> None:
     family = partial(with_descendants, [supervisor])
     deadline = ProgressDeadline(READY_TIMEOUT, family)
     while not deadline.expired() and mount_point(supervisor) is not None:

@@ -5,6 +5,7 @@ import errno
 import logging
 import os
 import stat
+import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import groupby
@@ -29,6 +30,7 @@ from dfs.client.transfer.tree import (
     target_exists,
 )
 from dfs.errors import FsError
+from dfs.system.durable import errors_named
 from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.system.vfs.mountinfo import KIND, mounts
 
@@ -191,18 +193,25 @@ class LocalTree:
         return is_foreign and not os.access(reachable(directory.path), os.W_OK, effective_ids=True)
 
     async def overwrite(self, file: TreeEntry, pieces: AsyncIterator[tuple[int, Buffer]]) -> int:
-        """Replace the content of a file in place, and return its size."""
-        with _opened(file.path, os.O_WRONLY | os.O_NONBLOCK) as descriptor:
+        """Replace the content of a file in place, and return its size.
+
+        The file keeps its content until all pieces are in a temporary file, and have room in it.
+        """
+        with (
+            _opened(file.path, os.O_WRONLY | os.O_NONBLOCK) as descriptor,
+            tempfile.TemporaryFile() as spool,
+        ):
             if _entry(file.path, os.fstat(descriptor)).identity != file.identity:
                 raise FsError(
                     "it was replaced during the copy: run the command again", errno.ESTALE
                 )
-            os.ftruncate(descriptor, 0)
             size = 0
             async for offset, data in pieces:
-                await write_at(descriptor, offset, data)
+                with errors_named(tempfile.gettempdir()):
+                    await write_at(spool.fileno(), offset, data)
                 size = offset + len(data)
-            os.ftruncate(descriptor, size)
+            os.ftruncate(spool.fileno(), size)
+            await trio.to_thread.run_sync(_copy_over, spool.fileno(), descriptor, size)
             await make_durable(descriptor)
         return size
 
@@ -503,3 +512,18 @@ def _entry(path: bytes, s: os.stat_result) -> TreeEntry:
         path, s.st_dev, s.st_ino, s.st_mode, Caller(s.st_uid, s.st_gid), s.st_size, s.st_mtime_ns,
         s.st_ctime_ns, s.st_nlink, s.st_rdev,
     )  # fmt: skip
+
+
+def _copy_over(source: int, target: int, size: int) -> None:
+    """Overwrite a file from its start, unless its disk lacks the room."""
+    before = os.fstat(target).st_size
+    if size > before:
+        try:
+            os.posix_fallocate(target, before, size - before)
+        except OSError:
+            os.ftruncate(target, before)
+            raise
+    copied = 0
+    while copied < size:
+        copied += os.sendfile(target, source, copied, size - copied)
+    os.ftruncate(target, size)

@@ -479,6 +479,15 @@ _TYPES = (
         "security.md",
     ),
     CheckType(
+        "AUDIT_LOG_FAILING",
+        WARNING,
+        "A daemon cannot write its audit log",
+        "The daemon still accepts changes, and writes their lines to its own log instead. The check"
+        " ends when the file takes a line again.",
+        "Free space on the disk of the audit log, or correct the file's permissions.",
+        "reference/audit-log.md",
+    ),
+    CheckType(
         "VERSION_MIXED",
         WARNING,
         "Daemons run different versions",

@@ -142,7 +142,7 @@ class Gatekeeper:
                 what = {"refused": "s3.authenticate", "access_key": key.id, "error": e.code}
                 self._audit.write("unauthenticated", head.peer, what)
             raise
-        self.key_use.note(key, grants, head.peer)
+        self.key_use.note(key, head.peer)
         return S3Caller(head, chain, key, grants, self._audit)
 
 

@@ -63,14 +63,15 @@ class HttpConnection:
         self._is_half_closed = False
         event = None
         try:
-            with trio.move_on_after(HEAD_TIMEOUT):
+            with trio.move_on_after(HEAD_TIMEOUT) as waiting:
                 event = await self._next_event(self._max_head)
         except h11.RemoteProtocolError as e:
             if e.error_status_hint == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
                 raise self._head_too_large() from e
             reason = f"The request is not valid HTTP: {e!s:.200}"
             raise self._refusal(e.error_status_hint, reason) from e
-        if not isinstance(event, h11.Request):
+        # After a stall of this process, the request may have waited for most of that time.
+        if waiting.cancel_called or not isinstance(event, h11.Request):
             return None
         self._head_only = event.method == b"HEAD"
         headers = list(event.headers)
@@ -103,14 +104,13 @@ class HttpConnection:
             await self._send(self._http.send(proceed))
         while True:
             try:
-                with trio.fail_after(STALL_TIMEOUT):
+                with trio.move_on_after(STALL_TIMEOUT) as waiting:
                     event = await self._next_event(_SLICE)
-            except trio.TooSlowError as e:
-                reason = f"No data arrived for {STALL_TIMEOUT:g} s."
-                raise self._refusal(408, reason, in_body=True) from e
             except h11.RemoteProtocolError as e:
                 reason = f"The body is incomplete: {e!s:.200}"
                 raise self._refusal(e.error_status_hint, reason, in_body=True) from e
+            if waiting.cancel_called:  # also if data has arrived during a stall of this process
+                raise self._refusal(408, f"No data arrived for {STALL_TIMEOUT:g} s.", in_body=True)
             if not isinstance(event, h11.Data):
                 return
             self.received += len(event.data)
@@ -142,8 +142,10 @@ class HttpConnection:
 
     async def _probe(self, tcp: trio.SocketStream) -> None:
         """Some clients close their direction after the request. Any other resets the connection."""
-        await self._send(_PROBE)
-        self._sent_early = len(_PROBE)
+        if not self._sent_early:
+            with trio.CancelScope(shield=True):  # The response must know whether the byte has left.
+                await self._send(_PROBE)
+            self._sent_early = len(_PROBE)
         with trio.move_on_after(HALF_CLOSE_TIME):
             while (peer := peer_state(tcp)).has_finished and peer.unacknowledged:  # noqa: ASYNC110 - no event reports an acknowledgement
                 await trio.sleep(_PROBE_POLL)

@@ -79,6 +79,9 @@ def test_the_command_names_each_step_and_switches_last(cluster, released_with_fe
 
     wait_until(lambda: [*unfinished(cluster)] == ["cluster"], WAIT)
     assert upgrade(cluster, "--dry-run")["format"] == 3
+    cluster.tree = released_with_fences
+    cluster.dfs("kv", "upgrade")  # The command does not count itself as a client that breaks.
+    cluster.tree = ROOT
     assert "upgrade of this cluster is finished" in cluster.dfs("cluster", "upgrade").stdout
     assert not unfinished(cluster)
     assert cluster.dfs("cat", "v:/file").stdout == "kept"

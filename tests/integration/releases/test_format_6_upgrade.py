@@ -141,5 +141,5 @@ def test_a_volume_waits_for_the_upgrade_of_its_mirror(seoul, released_with_fence
         mirror.exchange("node1", ROOT)
         seoul.wait("mirror", "mirrored")
         assert not allows_format_6(seoul, "mirrored")
-        mirror.dfs("cluster", "upgrade")
+        assert mirror.json("cluster", "upgrade")["format"] == 4
         wait_until(lambda: allows_format_6(seoul, "mirrored"), WAIT, seoul.logs)

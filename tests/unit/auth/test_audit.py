@@ -118,3 +118,24 @@ def test_no_text_breaks_a_line_or_controls_a_terminal(log, tmp_path):
     assert text[:-1].isprintable()
     assert "한글" in text
     assert lines(tmp_path / "log") == [{"who": "user a", "name": name, "key": "\\xff\n"}]
+
+
+def test_a_rotated_log_is_private_too(log, tmp_path):
+    audit = log(path := tmp_path / "audit.log")
+    path.rename(tmp_path / "audit.log.1")
+    audit.refused("user ann", "client", "ping")
+    assert (path.stat().st_mode & 0o777, json.loads(path.read_text())["refused"]) == (0o600, "ping")
+
+
+def test_a_line_that_does_not_fit_is_reported_and_spoils_no_other(log, tmp_path, caplog):
+    audit = log(path := tmp_path / "audit.log")
+    path.unlink()
+    path.symlink_to("/dev/full")
+    audit.refused("user ann", "client", "first")
+    assert "No space left" in audit.file.problem()
+    assert '"refused": "first"' in caplog.text
+    path.unlink()
+    path.write_text('{"torn')
+    audit.refused("user ann", "client", "second")
+    assert json.loads(path.read_text().splitlines()[1])["refused"] == "second"
+    assert not audit.file.problem()

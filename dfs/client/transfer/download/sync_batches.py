@@ -3,6 +3,7 @@
 import logging
 import os
 from dataclasses import dataclass, field
+from math import inf
 
 import trio
 
@@ -16,6 +17,9 @@ MAX_FILES = 64  # of a batch; each holds up to three descriptors
 MIN_FILES = 4  # for a syncfs(2), which also waits for the data of other programs
 MAX_SIZE = 1 << 20  # bytes above which a flush costs less than the file's data
 PAUSE = 0.02  # seconds without a further file after which a batch is synced
+# A syncfs(2) that takes longer, in seconds, is mostly waiting for the data of other programs. Files
+# are then synced one by one, for this many times as long.
+SLOW_SYNC, ABSTENTION = 0.5, 20
 # On other file systems, such as FUSE, syncfs(2) may succeed without any effect.
 _KINDS = frozenset({"btrfs", "ext3", "ext4", "f2fs", "xfs"})
 
@@ -38,11 +42,16 @@ class SyncBatches:
             if mount.kind in _KINDS
         }
         self._open: dict[int, _Batch] = {}  # by device
+        self._avoided_until: dict[int, float] = {}  # the same
 
     def takes(self, descriptor: int) -> bool:
         """Return whether a complete file may wait for a batch."""
         status = os.fstat(descriptor)
-        return 0 < status.st_size <= MAX_SIZE and status.st_dev in self._devices
+        return 0 < status.st_size <= MAX_SIZE and self._may_sync(status.st_dev)
+
+    def _may_sync(self, device: int) -> bool:
+        is_avoided = trio.current_time() < self._avoided_until.get(device, -inf)
+        return device in self._devices and not is_avoided
 
     async def make_durable(self, descriptor: int) -> None:
         """Like `partial_files.make_durable`, for a file that this object `takes`."""
@@ -57,11 +66,20 @@ class SyncBatches:
         if is_first:
             try:
                 await self._gather(device, batch)
-                batch.is_synced = batch.files >= MIN_FILES and await _sync_all(descriptor)
+                if batch.files >= MIN_FILES and self._may_sync(device):
+                    batch.is_synced = await self._timed_sync(device, descriptor)
             finally:
                 batch.ended.set()
         await batch.ended.wait()
         await make_durable(descriptor, is_synced=batch.is_synced)
+
+    async def _timed_sync(self, device: int, descriptor: int) -> bool:
+        began = trio.current_time()
+        is_synced = await _sync_all(descriptor)
+        ended = trio.current_time()
+        if ended - began > SLOW_SYNC:
+            self._avoided_until[device] = ended + ABSTENTION * (ended - began)
+        return is_synced
 
     async def _gather(self, device: int, batch: _Batch) -> None:
         try:

@@ -5,12 +5,14 @@ import signal
 import subprocess
 import sys
 import time
+import venv
 from pathlib import Path
 
 import pytest
 
 from dfs.admin.local import ClusterDir
 from dfs.admin.mounting import mounts, unmount
+from dfs.admin.mounting.installations import hand_over
 from dfs.errors import ConfigError, DfsError
 from dfs.system.vfs.mountinfo import MountEntry as Mounted
 
@@ -153,3 +155,28 @@ def test_only_the_oldest_logs_of_ended_mounts_are_removed(tmp_path, monkeypatch)
         running.stdout.readline()
         mounts.start_mount(tmp_path / "cluster.json", "v", tmp_path / "mnt", [], launch=launch)
     assert {log.name for log in directory.log.iterdir()} == {*old, *new}
+
+
+def test_a_failed_upgrade_leaves_the_supervisor_with_its_own_installation(tmp_path, monkeypatch):
+    venv.create(tmp_path / "old", symlinks=True)
+    (packages,) = tmp_path.glob("old/lib/python*/site-packages")
+    script = (
+        "import signal, subprocess, sys; signal.signal(signal.SIGUSR1, signal.SIG_IGN); print()\n"
+        "for _ in sys.stdin: subprocess.run([sys.executable, '-c', 'import sys; print(sys.prefix)'])"
+    )
+    command = [tmp_path / "old/bin/python", "-uc", script, "--survive"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as supervisor:
+
+        def environment_of_a_new_child():
+            os.write(supervisor.stdin.fileno(), b"\n")
+            return os.fsdecode(supervisor.stdout.readline()).strip()
+
+        supervisor.stdout.readline()
+        monkeypatch.setattr(mounts, "serving", lambda _: [supervisor.pid])
+        monkeypatch.setattr(mounts, "servers_of", lambda _: [1])
+        with pytest.raises(DfsError, match="no new process took over"):
+            mounts.upgrade_mount(tmp_path)
+        assert (packages / "dfs_upgrade_hook.pth").exists()
+        assert environment_of_a_new_child() == str(tmp_path / "old")
+        hand_over(supervisor.pid)
+        assert environment_of_a_new_child() == sys.prefix

@@ -101,7 +101,7 @@ async def test_a_store_that_an_older_daemon_wrote_does_not_take_the_level_of_the
 
 
 async def test_a_client_that_would_break_prevents_every_step_unless_the_switch_is_forced():
-    async def refuse():
+    async def refuse(_caller):
         raise ConfigError("an older client")
 
     async with running(level=PLAIN, check_clients=refuse) as world:

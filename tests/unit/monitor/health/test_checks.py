@@ -226,6 +226,7 @@ CASES = [
     ("BLOCK_VOLUME_SILENT v", {"volume": {"block": "xfs", "silent_writer": "mount /m"}}),
     ("", {"volume": {"silent_writer": "mount /m"}}),
     ("", reporting(None)),
+    ("AUDIT_LOG_FAILING node1", {"m1": {"problems": (("AUDIT_LOG_FAILING", "no space"),)}}),
     ("UPGRADE_UNFINISHED cluster", {"m1": {"format": 3}, "m2": {"format": 3}}),
     ("", {"m1": {"format": 3}, "m2": {"format": 4}}),
     ("UPGRADE_UNFINISHED clients", {"m1": {"older_clients": (("fuse", "h", "0.6.0", ()),)}}),

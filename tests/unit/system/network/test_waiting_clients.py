@@ -2,10 +2,13 @@
 
 import socket
 import struct
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
+from dfs.gateway import connections
+from dfs.kvgateway.http import KvConnectionTable
 from dfs.system.network import http_connection
 from dfs.system.network.http_connection import BadHttpRequest, ClientGone, HttpConnection
 
@@ -73,3 +76,15 @@ async def test_the_time_before_the_request_is_read_counts_towards_its_deadline(e
     connection = await received(server)
     with pytest.raises(BadHttpRequest, match="could not begin the change"):
         await connection.require_waiting(deadline=0.05)
+
+
+async def test_a_connection_that_waited_in_the_backlog_past_the_deadline_is_not_served(
+    ends, monkeypatch
+):
+    _, server = ends
+    monkeypatch.setattr(connections, "CHANGE_DEADLINE", 0.05)
+    await trio.sleep(0.1)
+    handler = AsyncMock()
+    stream = trio.SocketStream(trio.socket.from_stdlib_socket(server))
+    await KvConnectionTable(None, max_requests=1).serve(handler, stream)
+    handler.assert_not_called()

@@ -1,0 +1,45 @@
+"""A request that waits in the kernel during a network partition can be taken back."""
+
+import ctypes
+import socket
+import struct
+
+import pytest
+import trio
+import trio.testing
+
+from dfs.rpc import server as rpc_server
+from tests.unit.rpc.support import serving
+
+pytestmark = pytest.mark.realtime
+ATTACH_FILTER, DETACH_FILTER = 26, 27  # <asm/socket.h>
+DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))  # BPF: return 0
+
+
+@pytest.mark.parametrize("resets", [True, False])
+async def test_a_reset_keeps_a_cancelled_request_from_arriving_later(resets, monkeypatch):
+    accepted = []
+    accept = rpc_server.accept
+
+    async def note_socket(listener):
+        sock, source = await accept(listener)
+        accepted.append(sock)
+        return sock, source
+
+    monkeypatch.setattr(rpc_server, "accept", note_socket)
+    async with serving(None) as (_, address, client, asked):
+        endpoint = await client(None)
+        await endpoint.call(address, "ping", (), timeout=5)
+        (sock,) = accepted
+        program = struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
+        sock.setsockopt(socket.SOL_SOCKET, ATTACH_FILTER, program)
+        began = trio.current_time()
+        with trio.move_on_after(0.1):
+            await endpoint.call(address, "ping", (), timeout=5)
+        if resets:
+            endpoint.reset_silent_links(since=began)
+        await trio.testing.wait_all_tasks_blocked()
+        sock.setsockopt(socket.SOL_SOCKET, DETACH_FILTER, 0)
+        # On the same connection, this request can only arrive after the cancelled one.
+        await endpoint.call(address, "ping", (), timeout=30)
+        assert len(asked) == (2 if resets else 3)
