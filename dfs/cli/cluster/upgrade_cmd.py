@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from dfs.admin.upgrade import UpgradeProgress
 
 force_option = click.option(
+    "-f",
     "--force",
     is_flag=True,
     help="Switch the format although connected clients could no longer open volumes.",

@@ -197,7 +197,7 @@ def test_a_mount_that_could_not_be_opened_again_is_not_interrupted(container, sh
     async def all_nodes_know():
         async with reached(credential) as cluster:
             for node in cluster.get_map().nodes:
-                (((_, _, writes),),), _ = await cluster.rpc.call(
+                (((_, _, writes),), _history), _ = await cluster.rpc.call(
                     node.metadata_addr, "auth.volumes", timeout=TIMEOUT
                 )
                 if writes:
