@@ -52,12 +52,11 @@ class WatchedChange:
 
     async def _watch(self) -> NoReturn:
         await self._begun.wait()
-        began = trio.current_time()
         try:
             while True:
                 await trio.sleep(POLL)
                 await self._connection.require_waiting()
         except Exception:
             if isinstance(self._rpc, RpcEndpoint):
-                self._rpc.reset_silent_links(since=began)
+                self._rpc.recall_undelivered()
             raise

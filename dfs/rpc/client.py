@@ -69,6 +69,7 @@ ACK_TIMEOUT = 1.0  # seconds without a TCP acknowledgement before a connection m
 _GREETING_ROUND_TRIPS = 2  # for TLS and for HELLO
 _OPEN = ConnectionState.OPEN  # An enum member is slow to look up.
 _MAX_DEADLINE = 0xFFFFFFFF  # milliseconds that fit into a frame
+_DELAYED_ACK = 0.1  # seconds; Linux usually delays an acknowledgement by at most 0.04
 _JIFFIES = 0.01  # seconds; the resolution of the kernel's figure
 _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connect
 
@@ -453,16 +454,22 @@ class Link:
         log.info("%s acknowledged nothing for %.1f s", self.address, silent_seconds)
         channel.abort()
 
-    def reset_if_silent(self, since: float) -> None:
-        """Discard the bytes that wait for a host which has acknowledged nothing since that time.
+    def recall_undelivered(self) -> None:
+        """Discard the bytes that wait in the kernel now, unless the peer acknowledges them soon.
 
-        The other requests of the connection fail as interrupted. The time is trio's.
+        The other requests of the connection then fail as interrupted.
         """
         channel = self._channel
-        if channel is None or not unacknowledged_bytes(channel.sock):
+        if channel is None:
             return
-        silent_seconds = read_tcp_state(channel.sock).ms_since_acknowledgement / 1000
-        if silent_seconds + _JIFFIES >= trio.current_time() - since:
+        state = read_tcp_state(channel.sock)
+        if waiting := unacknowledged_bytes(channel.sock):
+            due = self._now() + _DELAYED_ACK + 3 * state.round_trip_us / 1e6
+            end = state.bytes_acknowledged + waiting
+            self._timers.at(due, self._reset_unless_acknowledged, channel, end)
+
+    def _reset_unless_acknowledged(self, channel: Channel, end: int) -> None:
+        if channel is self._channel and read_tcp_state(channel.sock).bytes_acknowledged < end:
             self._replace()
 
     def _fail(self, pending: PendingRequest, error: DfsError) -> None:

@@ -342,10 +342,10 @@ class RpcEndpoint:
         """Disconnect the clients with a valid credential that `new` replaces, and name them."""
         return {name for server in self._servers for name in server.disconnect_outdated(new)}
 
-    def reset_silent_links(self, since: float) -> None:
-        """Keep the kernel from delivering cancelled requests; see `Link.reset_if_silent`."""
+    def recall_undelivered(self) -> None:
+        """Keep the kernel from delivering cancelled requests; see `Link.recall_undelivered`."""
         if self._pool is not None:
-            self._pool.reset_silent_links(since)
+            self._pool.recall_undelivered()
 
     def review(self) -> None:
         """Check the certificates of all connected clients and servers against `welcome` again."""

@@ -114,10 +114,10 @@ class LinkPool:
         for link in (*self._links.values(), *self._lanes):
             link.review()
 
-    def reset_silent_links(self, since: float) -> None:
-        """Call `Link.reset_if_silent` for all links."""
+    def recall_undelivered(self) -> None:
+        """Call `Link.recall_undelivered` for all links."""
         for link in self._links.values():
-            link.reset_if_silent(since)
+            link.recall_undelivered()
 
     def breakers(self) -> dict[str, BreakerStatistics]:
         """State of the circuit breaker of every peer."""

@@ -3,11 +3,12 @@
 import ctypes
 import socket
 import struct
+from functools import partial
 
 import pytest
 import trio
-import trio.testing
 
+from dfs.errors import Unreachable
 from dfs.rpc import server as rpc_server
 from tests.unit.rpc.support import serving
 
@@ -33,13 +34,25 @@ async def test_a_reset_keeps_a_cancelled_request_from_arriving_later(resets, mon
         (sock,) = accepted
         program = struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
         sock.setsockopt(socket.SOL_SOCKET, ATTACH_FILTER, program)
-        began = trio.current_time()
         with trio.move_on_after(0.1):
             await endpoint.call(address, "ping", (), timeout=5)
         if resets:
-            endpoint.reset_silent_links(since=began)
-        await trio.testing.wait_all_tasks_blocked()
+            endpoint.recall_undelivered()
+            with pytest.raises(Unreachable):  # Another request of the connection is interrupted.
+                await endpoint.call(address, "ping", (), timeout=30)
         sock.setsockopt(socket.SOL_SOCKET, DETACH_FILTER, 0)
         # On the same connection, this request can only arrive after the cancelled one.
         await endpoint.call(address, "ping", (), timeout=30)
         assert len(asked) == (2 if resets else 3)
+
+
+async def test_a_connection_that_delivers_its_bytes_is_kept():
+    async with serving(None) as (_, address, client, _):
+        endpoint = await client(None)
+        for _ in range(3):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(partial(endpoint.call, address, "ping", (), timeout=5))
+                await trio.lowlevel.checkpoint()
+                endpoint.recall_undelivered()
+            await trio.sleep(0.15)
+        assert endpoint.statistics()["connects"] == 1
