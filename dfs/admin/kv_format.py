@@ -3,7 +3,7 @@
 from dfs.client.cluster.format_check import accepts_format_6
 from dfs.client.connect import Cluster
 from dfs.cluster.formats import NEWEST
-from dfs.errors import ConfigError, UnknownMethod
+from dfs.errors import ConfigError, DeadlineExceeded, UnknownMethod, Unreachable
 from dfs.rpc import calls
 from dfs.wire.methods import kv_rpc, node_rpc
 
@@ -27,6 +27,8 @@ async def upgrade_format(cluster: Cluster, *, force: bool = False) -> int:
             f"the cluster keeps its format, because {node.name} runs an older release: upgrade all"
             " metadata nodes, then try again"
         ) from None
+    except (Unreachable, DeadlineExceeded) as e:
+        raise type(e)(f"{node.name} does not answer, and the switch needs all nodes: {e}") from e
     request = kv_rpc.KvUpgradeRequest(force=force or None)
     reply, _ = await calls.call(cluster.rpc, address, kv_rpc.UPGRADE, request, timeout=TIMEOUT)
     if reply.obstacles:
