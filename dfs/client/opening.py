@@ -1,7 +1,7 @@
 """Finding and opening volumes by name, for programs, the command line and mounts."""
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Unpack
@@ -30,6 +30,7 @@ from dfs.client.registry import (
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session, open_session
 from dfs.client.session.view.fixed import FixedSession
+from dfs.client.snapshots import log_unsynced
 from dfs.client.states import READING, State
 from dfs.client.volume import Volume
 from dfs.client.volumes.block_access import refuse_block_volume, refuse_mounted_image
@@ -73,6 +74,7 @@ class OpenOptions(ExtraOptions, total=False):
     session_name: str
     image: bool
     exports: bool
+    on_unsynced: Callable[[str], None]
 
 
 @contextlib.asynccontextmanager
@@ -189,6 +191,7 @@ async def open_volume(
     session_name: str = "",
     image: bool = False,
     exports: bool = False,
+    on_unsynced: Callable[[str], None] = log_unsynced,
     **options: Unpack[ExtraOptions],
 ) -> AsyncIterator[Volume]:
     """Open a volume for the duration of a `with` block. Leaving the block commits all writes.
@@ -211,6 +214,7 @@ async def open_volume(
       reading. In mode "ro", the current state is pinned and never changes.
     - `exports`: in mode "ro", a block volume opens as with `image`, so that a copy of its image is
       consistent. A restricted user cannot pin it, and gets `InUse` while it is mounted.
+    - `on_unsynced`: receives the name of a mount that has not synced in time for that pin.
     - `chunks`: the class of the chunk client.
     - `succession`, `key_cache`: let a restarted mount process recover the sessions and the data key
       of its predecessor.
@@ -257,7 +261,7 @@ async def open_volume(
         is_fixed = image or (exports and bool(fs_type_of(info.params)))
         pinned = is_fixed and mode == "ro" and state is None
         if pinned:
-            state = await _pin_current_state(cluster, info, name, timeout)
+            state = await _pin_current_state(cluster, info, name, timeout, on_unsynced)
         if state is not None:
             await stack.enter_async_context(reading(cluster, info, state, by=name, pinned=pinned))
             version = info.volume_id, info.params, state.root, state.seq
@@ -298,14 +302,16 @@ async def open_volume(
         yield Volume(fs, clients[0])
 
 
-async def _pin_current_state(cluster: Cluster, info: VolumeInfo, by: str, timeout: float) -> State:
+async def _pin_current_state(
+    cluster: Cluster, info: VolumeInfo, by: str, timeout: float, on_unsynced: Callable[[str], None]
+) -> State:
     if await granted_volumes(cluster, timeout=timeout) is not None:
         raise Forbidden(
             f"only an operator can pin the current state of block volume {info.name}: choose a"
             " restore point with --at, which needs a grant with +history"
         )
     async with registry(cluster, timeout=timeout) as volumes:
-        return (await pin(volumes, info, None, by=by, use=READING)).state
+        return (await pin(volumes, info, None, by=by, use=READING, on_unsynced=on_unsynced)).state
 
 
 async def _load_key(

@@ -23,6 +23,11 @@ def session_name(cluster: Cluster) -> str:
     return make_session_name(_command(), cluster.clock.time_ns())
 
 
+def warn_of_unsynced(mount: str) -> None:
+    """Warn of a mount that has not answered the request to sync."""
+    warn(f"a mount did not sync in time, so its last writes may be missing: {mount}")
+
+
 def _command() -> str:
     ctx = click.get_current_context(silent=True)
     return ctx.command_path if ctx is not None else "dfs"
@@ -68,6 +73,7 @@ async def volume(
         at=at,
         image=image,
         exports=exports,
+        on_unsynced=warn_of_unsynced,
         user=_command(),
         watch=adds,
         chunks=DedupChunkClient,

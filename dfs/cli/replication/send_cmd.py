@@ -126,7 +126,7 @@ def send(
       dfs send photos --snapshot tuesday --from monday | ssh backup dfs receive photos
       dfs send photos -o /mnt/bucket/photos/
     """
-    from dfs.cli.common.client import registry, session_name
+    from dfs.cli.common.client import registry, session_name, warn_of_unsynced
     from dfs.cli.display.output import output_stream
     from dfs.cli.display.progress import ProgressMeter
     from dfs.client.backup.sending import StreamSender
@@ -170,7 +170,7 @@ def send(
             found = await stack.enter_async_context(pinned)
             head = where.continued(found.head)
             for name in found.silent:
-                warn(f"a mount did not sync in time, so its last writes may be missing: {name}")
+                warn_of_unsynced(name)
             chunks = chunk_client(cluster, found.there.params)
             with ProgressMeter("send") as meter:
                 meter.expect(head.size)
