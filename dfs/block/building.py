@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.block import growth, holding
-from dfs.block.filesystems import FILE_SYSTEMS, LOOP_FLAGS, QUEUE_SETTINGS, SECTOR_SIZE
+from dfs.block.device_queue import shorten_queue
+from dfs.block.filesystems import FILE_SYSTEMS, LOOP_FLAGS, SECTOR_SIZE
 from dfs.block.formatting import check_file_system, make_file_system
 from dfs.block.stack import DEVICE_NODE, BlockStack, size_limit_for, stack_over
 from dfs.errors import ConfigError, Corrupt, DfsError, InUse, NotFound
@@ -166,7 +167,7 @@ def _attached_image(
             block_size=SECTOR_SIZE,
             size_limit=size_limit_for(image_device),
         ) as device:
-            _shorten_queue(device)
+            shorten_queue(device.device)
             if is_new:
                 if volume.fs_type != RAW:
                     make_file_system(device, volume.fs_type, os.fstat(root))
@@ -179,22 +180,6 @@ def _attached_image(
             yield device
     finally:
         os.close(file)
-
-
-def _shorten_queue(device: OpenLoop) -> None:
-    for name, value in QUEUE_SETTINGS.items():
-        setting = device.device.sysfs / "queue" / name
-        try:
-            if setting.exists() and int(setting.read_text()) > value:
-                setting.write_text(str(value))
-        except OSError as e:
-            if e.errno != errno.EINVAL:  # The kernel has no such throttle for this device.
-                log.warning(
-                    "%s cannot be set (%s), so a large write can delay the syncs of other"
-                    " programs: make /sys writable for the mount",
-                    setting,
-                    e.strerror,
-                )
 
 
 def _create_image(volume: BlockVolumeSpec, root: int, options: TargetOptions) -> int:

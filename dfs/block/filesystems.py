@@ -11,11 +11,6 @@ from dfs.volume.block import BLOCK_SIZE, EXT4, XFS
 
 LOOP_FLAGS = loop.DIRECT_IO  # Otherwise the kernel would cache every page twice.
 SECTOR_SIZE = 512  # Disk images of virtual machines, and some users of O_DIRECT, assume it.
-# Upper limits for the device's queue. The mount process lets small writes overtake large ones
-# (`dfs.fuse.image.pace`), so none may wait behind a copy in the kernel. FUSE passes on at most 64
-# requests at once. A full queue admits new ones only after an eighth of it has been served, which
-# is 2 MiB here. Write-back throttling would make all buffered writes wait in one line.
-QUEUE_SETTINGS = {"nr_requests": 32, "max_sectors_kb": 512, "wbt_lat_usec": 0}
 
 # `none` drops the features of mke2fs.conf.
 _EXT4_FEATURES = (

@@ -7,7 +7,7 @@ A mounted file system holds its device open, but a node does not. Two measures s
   therefore keeps it open. The holder waits for an inotify event of the node's tmpfs, which the
   kernel sends when the last mount of that tmpfs has gone from the last mount namespace.
 
-The mount process restores the setting, and its successor replaces a holder that has died with it.
+The mount process restores the setting, and replaces a holder that has died.
 """
 
 import contextlib
@@ -15,6 +15,7 @@ import fcntl
 import logging
 import os
 import subprocess
+from pathlib import Path
 from struct import Struct
 
 from dfs.block.stack import BlockStack, is_raw
@@ -54,6 +55,17 @@ def hold_again(stack: BlockStack) -> None:
             if os.fstat(tmpfs).st_dev == loop.device_id(target.device):  # It is still mounted.
                 hold(stack, tmpfs)
                 return
+
+
+def is_held(stack: BlockStack) -> bool:
+    """Whether a holder has its lock. This does not open the device, whose close can write."""
+    try:
+        node = Path(stack.loop.path).stat()
+    except FileNotFoundError:  # The /dev of a new container lacks it.
+        return False
+    file = f" {os.major(node.st_dev):02x}:{os.minor(node.st_dev):02x}:{node.st_ino} "
+    with Path("/proc/locks").open() as locks:
+        return any("OFDLCK" in line and file in line for line in locks)
 
 
 def _claim(device: int) -> bool:

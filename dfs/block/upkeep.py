@@ -16,6 +16,7 @@ from enum import StrEnum, auto
 from pathlib import Path
 
 from dfs.block import freezing, growth, holding, lifetime, trimming
+from dfs.block.device_queue import shorten_queue
 from dfs.block.stack import BlockStack, stack_over
 from dfs.errors import DfsError
 from dfs.system.vfs import loop
@@ -34,6 +35,7 @@ class UpkeepAction(StrEnum):
     GROW = auto()
     TRIM = auto()
     HOLD = auto()
+    TUNE = auto()
     RELEASE = auto()
     SYNC = auto()
 
@@ -65,6 +67,8 @@ def _perform(action: UpkeepAction, stack: BlockStack, image: Path) -> None:
             trimming.trim(stack)
         case UpkeepAction.HOLD:
             holding.hold_again(stack)
+        case UpkeepAction.TUNE:
+            shorten_queue(stack.loop)
         case UpkeepAction.RELEASE:
             lifetime.release(stack)
         case UpkeepAction.SYNC:

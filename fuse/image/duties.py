@@ -24,6 +24,7 @@ import trio
 
 from dfs.base.backoff import backoff
 from dfs.block import lifetime
+from dfs.block.holding import is_held
 from dfs.block.stack import BlockStack, stack_over
 from dfs.block.upkeep import UpkeepAction, upkeep_command
 from dfs.client.filesystem import FileSystem
@@ -36,6 +37,7 @@ from dfs.volume.items import QUOTA_KEY
 log = logging.getLogger(__name__)
 
 POLL = 0.5  # seconds between two looks at the stack
+HOLDER_POLLS = 10  # of those for each look at the holder, which reads all locks of the machine
 TRIM_DELAY = 60.0  # seconds; programs that recover from a crash come first
 RETRY_PAUSE = (1.0, 60.0)  # seconds after a failed action: the first and the longest
 
@@ -67,8 +69,10 @@ class ImageDuties:
                 await trio.sleep(POLL)
             if stack := stack_over(self._device):
                 if has_source(stack.raw_source):
-                    nursery.start_soon(self._keep_held, stack, has_predecessor)
+                    nursery.start_soon(self._keep_held, stack)
                 if not self._fs.read_only:
+                    if has_predecessor:  # COMPAT(0.6): it has left the kernel's settings.
+                        nursery.start_soon(self._perform, UpkeepAction.TUNE)
                     nursery.start_soon(self._follow_size)
                     nursery.start_soon(self._trim)
                     nursery.start_soon(self._show_progress, stack)
@@ -78,12 +82,11 @@ class ImageDuties:
         log.info("no loop device uses the image: unmounting")
         stop()
 
-    async def _keep_held(self, stack: BlockStack, has_predecessor: bool) -> None:
+    async def _keep_held(self, stack: BlockStack) -> None:
         """Restore what `dfs.block.holding` has set up for a raw device."""
-        if has_predecessor:  # The holder may have ended with the predecessor's container.
-            await self._perform(UpkeepAction.HOLD)
-        while True:
-            if stack.loop.setting("autoclear") and has_source(stack.raw_source):
+        for poll in count():
+            lacks_holder = not poll % HOLDER_POLLS and not is_held(stack)
+            if (lacks_holder or stack.loop.setting("autoclear")) and has_source(stack.raw_source):
                 await self._perform(UpkeepAction.HOLD)
             await trio.sleep(POLL)
 

@@ -30,6 +30,7 @@ from dfs.fuse.handlers.operations import HandlerOptions, Operations
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.image.pace import ImagePace
 from dfs.fuse.image.space import RETRY_DELAY, ImageSpace
+from dfs.fuse.protocol import UNCACHED
 from dfs.volume.grants.evictions import self_eviction
 
 T = TypeVar("T")
@@ -44,6 +45,11 @@ def _causes(error: FUSEError) -> Iterator[DfsError]:
     while isinstance(cause, DfsError):
         yield cause
         cause = cause.__cause__
+
+
+def _as_direct(flags: int) -> int:
+    """A loop device asks for direct I/O with each write, so the flags of its handle lack it."""
+    return flags | os.O_DIRECT if flags & UNCACHED else flags
 
 
 class ImageOperations(Operations):
@@ -161,7 +167,7 @@ class ImageOperations(Operations):
             return False
         if not self._pace.admits_nowait(len(data)):
             return False
-        return super().write_nowait(fh, ino, offset, data, flags)
+        return super().write_nowait(fh, ino, offset, data, _as_direct(flags))
 
     @fuse_handler
     async def write(
@@ -177,8 +183,10 @@ class ImageOperations(Operations):
         while not self.space.admit_nowait(len(data)):
             if not await self.space.wait():
                 break
-        async with self._pace.admitted(len(data)):
-            return await self._change(super().write, fh, offset, data, ctx, kill_privileges, flags)
+        await self._pace.wait_for_turn(len(data))
+        if flags is not None:
+            flags = _as_direct(flags)
+        return await self._change(super().write, fh, offset, data, ctx, kill_privileges, flags)
 
     @fuse_handler
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: FuseCaller) -> None:

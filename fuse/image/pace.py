@@ -2,15 +2,15 @@
 
 A flush covers all writes that were answered before it, and the mount cannot tell whose they are.
 It therefore answers a write only when the link can carry the *unsent* data in a short time. That
-time is short after a flush, because flushes come in series, and grows back to the limit of any
-other mount while none follows.
+time is short after a flush, because flushes come in series, and grows while none follows. After
+`BACKLOG_TIME`, only the limits of any other mount apply.
 
 A small write may exceed the bound, and so overtakes the large ones of a copy. The kernel allows
 that, because it never has two requests in flight whose order matters.
 """
 
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from math import inf
 
 import trio
@@ -29,7 +29,8 @@ class ImagePace:
 
     def __init__(self, files: Files) -> None:
         self._files = files
-        self._large, self._small = trio.Lock(), trio.Lock()
+        self._large = trio.Lock()
+        self._small = trio.Lock()
         self._flushed_at = -inf
         self._flushes: list[trio.Event] = []  # the ends of those that are running
 
@@ -50,38 +51,32 @@ class ImagePace:
 
     def admits_nowait(self, length: int) -> bool:
         """Whether a write may be buffered now."""
+        if self._is_quiet():
+            return True
         return not self._queue_for(length).locked() and self._has_room(length)
 
-    @contextlib.asynccontextmanager
-    async def admitted(self, length: int) -> AsyncIterator[None]:
-        """Wait until a write may be buffered, which the block must do."""
-        queue = self._queue_for(length)
-        if queue.locked():
-            await queue.acquire()
-        else:
-            queue.acquire_nowait()
-        try:
-            await self._make_room(length)
-            yield
-        finally:
-            queue.release()
+    async def wait_for_turn(self, length: int) -> None:
+        """Wait until a write may be buffered. The caller then does so before the next one runs."""
+        if not self.admits_nowait(length):
+            async with self._queue_for(length):
+                await self._make_room(length)
+
+    def _is_quiet(self) -> bool:
+        return not self._flushes and trio.current_time() >= self._flushed_at + BACKLOG_TIME
 
     def _queue_for(self, length: int) -> trio.Lock:
         return self._small if length <= SMALL_WRITE else self._large
 
-    def _bound(self) -> float:
-        """The bytes that may be unsent."""
-        uploads = self._files.uploads
-        quiet = trio.current_time() - self._flushed_at
-        if quiet < BACKLOG_TIME:
-            return max(MAX_WRITE, uploads.rate * max(FLUSH_TIME, quiet))
-        return max(uploads.backlog_limit, uploads.rate * BACKLOG_TIME)
-
     def _has_room(self, length: int) -> bool:
         if self._flushes:
             return False
-        uploads, dirty = self._files.uploads, self._files.dirty
-        room = self._bound() - uploads.bytes - length
+        if self._is_quiet():
+            return True
+        quiet = trio.current_time() - self._flushed_at
+        uploads = self._files.uploads
+        dirty = self._files.dirty
+        bound = max(MAX_WRITE, uploads.rate * max(FLUSH_TIME, quiet))
+        room = bound - uploads.bytes - length
         if length <= SMALL_WRITE:
             room += RESERVE
         if dirty.size <= room:  # This spares most writes the sums below.
@@ -89,21 +84,20 @@ class ImagePace:
         return sum(sum(file.buffer.loose.values()) for file in dirty.files.values()) <= room
 
     async def _make_room(self, length: int) -> None:
-        """Wait for room. One flush or commit is enough, so that other requests starve no write.
+        """Wait for room, but only for earlier data, so that other requests starve no write.
 
         The commit runs in the background, and a later write meets its error.
         """
-        uploads = self._files.uploads
-        has_committed = False
-        while not self._has_room(length):
-            if self._flushes:
-                await self._flushes[0].wait()
+        await self._wait_for_uploads(length)
+        if not (self._flushes or self._has_room(length)):  # Only a commit sends incomplete windows.
+            for file in [*self._files.dirty.files.values()]:
+                await self._files.writeback.start_commit(file)
+            await self._wait_for_uploads(length)
+        if self._flushes:
+            await self._flushes[0].wait()
+
+    async def _wait_for_uploads(self, length: int) -> None:
+        for ended in self._files.uploads.ends():
+            if self._flushes or self._has_room(length):
                 return
-            if uploads.bytes:
-                await uploads.wait_below(uploads.bytes - 1)
-            elif has_committed:
-                return
-            else:  # Only a commit sends incomplete windows.
-                has_committed = True
-                for file in [*self._files.dirty.files.values()]:
-                    await self._files.writeback.start_commit(file)
+            await ended.wait()

@@ -35,6 +35,12 @@ pytestmark = [
 MIB = 1 << 20
 
 
+def send_signal(processes, number):
+    for pid in processes:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
 def size_of(target):
     usage = os.statvfs(target)
     return usage.f_blocks * usage.f_frsize
@@ -145,9 +151,7 @@ def test_a_frozen_stack_without_processes_is_removed(blocks):
     stack = stack_at(target)
     processes = with_descendants([supervisor_of(target)])
     run("fsfreeze", "--freeze", target)
-    for pid in processes:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+    send_signal(processes, signal.SIGKILL)
     wait_until(lambda: lifetime.has_failed(stack))
     blocks.cluster.dfs("umount", target, check=False)
     wait_until(lambda: not stack.is_attached())
@@ -236,6 +240,17 @@ def test_an_exported_image_has_the_unsynced_files(blocks, tmp_path):
     assert "reading" not in dfs("snapshot", "list", volume).stdout
 
 
+def test_an_export_warns_of_a_mount_that_does_not_answer(blocks, tmp_path):
+    volume = blocks.create(size="32M")
+    processes = with_descendants([supervisor_of(blocks.mount(volume))])
+    try:
+        send_signal(processes, signal.SIGSTOP)
+        exported = blocks.cluster.dfs("get", f"{volume}:/image", tmp_path / "image")
+    finally:
+        send_signal(processes, signal.SIGCONT)
+    assert "did not sync in time" in exported.stderr
+
+
 def test_a_user_exports_an_image_only_while_it_is_not_mounted(blocks, tmp_path):
     dfs = blocks.cluster.dfs
     volume = blocks.create(size="32M")
@@ -288,9 +303,11 @@ def test_a_raw_device_stays_attached_for_as_long_as_a_mount_has_its_node(blocks)
 
     (holder,) = holders_of(stack)
     os.kill(holder, signal.SIGKILL)  # as the end of the mount's container does
-    wait_until(lambda: not holders_of(stack))
+    wait_until(lambda: holders_of(stack) not in ([], [holder]))
+    depth = stack.loop.sysfs / "queue/nr_requests"
+    depth.write_text("64")  # as after a mount by release 0.6
     blocks.cluster.dfs("mount", "--upgrade", volume, target)
-    wait_until(lambda: holders_of(stack))
+    wait_until(lambda: depth.read_text() == "32\n")
     holding.hold_again(stack)
     assert len(holders_of(stack)) == 1
 

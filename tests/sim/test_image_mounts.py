@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import os
 from functools import partial
 from math import inf
@@ -26,7 +27,9 @@ from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.handlers.contents import KEEP_SIZE, PUNCH_HOLE
 from dfs.fuse.image import space
 from dfs.fuse.image.handlers import REFUSAL_TIMEOUT, ImageOperations
+from dfs.fuse.image.pace import SMALL_WRITE
 from dfs.fuse.kernel.transport import KernelTransport
+from dfs.fuse.protocol import UNCACHED
 from dfs.geo.linking import become_site, promote
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
@@ -57,6 +60,10 @@ class Device:
 
     async def write(self, offset, data):
         await self._handlers.write(self._handle, offset, data, ROOT, False, os.O_DIRECT)
+
+    def write_nowait(self, offset, data):
+        ino = self._handlers.cache.open_inodes.inode(self._handle)
+        return self._handlers.write_nowait(self._handle, ino, offset, data, os.O_RDWR | UNCACHED)
 
     async def read(self, offset, length):
         return bytes(await self._handlers.read(self._handle, offset, length, 0, True))
@@ -153,6 +160,42 @@ async def test_a_copy_puts_little_data_ahead_of_a_flush_and_still_fills_the_link
             assert trio.current_time() - began < 1.5 * 24 * seconds_for_a_mib
             for number, offset in offsets.items():
                 assert await device.read(offset, 8) == number.to_bytes(8)
+
+
+async def test_an_overwrite_by_a_loop_device_takes_the_short_path():
+    async with cluster_with_volume() as world, attached(world) as device:
+        await device.write(0, DATA)
+        assert device.write_nowait(8192, bytes(8192))
+        assert await device.read(8191, 2) == DATA[8191:8192] + b"\0"
+
+
+async def test_a_stream_of_small_writes_does_not_starve_a_large_one():
+    numbers = itertools.count()
+    is_written = False
+
+    async def stream():
+        while not is_written:
+            number = next(numbers)
+            await device.write(number % 512 * SMALL_WRITE, Random(number).randbytes(SMALL_WRITE))
+            await trio.sleep(0.001)
+
+    async def flush_often():
+        while not is_written:
+            await device.flush()
+            await trio.sleep(0.3)
+
+    async with cluster_with_volume(128 * SIZE) as world:
+        world.chunk_client = partial(world.chunk_client, machine=b"")
+        async with attached(world) as device, trio.open_nursery() as nursery:
+            world.network.add_link(100 * MBIT, ["mount"])
+            await device.flush()
+            nursery.start_soon(flush_often)
+            for _ in range(8):
+                nursery.start_soon(stream)
+            await trio.sleep(1)
+            with trio.fail_after(2):  # The link carries 24 MiB in that time.
+                await device.write(100 * SIZE, bytes(SIZE // 2))
+            is_written = True
 
 
 async def test_scattered_writes_make_room_for_themselves():

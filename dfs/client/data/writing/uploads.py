@@ -177,6 +177,10 @@ class ChunkUploader:
         while self.bytes > size and self._failed_at == failed_at:
             await self._ended.park()
 
+    def ends(self) -> list[trio.Event]:
+        """The ends of the uploads that are running now, from the oldest one on."""
+        return [running.done for running in self._running.values()]
+
     async def wait_running(self) -> None:
         """Wait until an upload starts, unless one is running."""
         if not self._running:
