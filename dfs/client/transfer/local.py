@@ -17,6 +17,7 @@ from dfs.client.posix import acl
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer.download.partial_files import PartialFile, make_durable, partial_file
+from dfs.client.transfer.in_place import copy_over
 from dfs.client.transfer.preserve import keeps_xattr
 from dfs.client.transfer.staging import staged_locally
 from dfs.client.transfer.tree import (
@@ -30,7 +31,6 @@ from dfs.client.transfer.tree import (
     target_exists,
 )
 from dfs.errors import FsError
-from dfs.system.durable import errors_named
 from dfs.system.scratch import Scratch, ScratchSet, ScratchSorter
 from dfs.system.vfs.mountinfo import KIND, mounts
 
@@ -207,11 +207,17 @@ class LocalTree:
                 )
             size = 0
             async for offset, data in pieces:
-                with errors_named(tempfile.gettempdir()):
+                try:
                     await write_at(spool.fileno(), offset, data)
+                except OSError as e:
+                    raise FsError(
+                        f"its temporary copy cannot be written to {tempfile.gettempdir()}"
+                        f" ({e.strerror}): set TMPDIR to a directory with room for it",
+                        e.errno,
+                    ) from e
                 size = offset + len(data)
             os.ftruncate(spool.fileno(), size)
-            await trio.to_thread.run_sync(_copy_over, spool.fileno(), descriptor, size)
+            await trio.to_thread.run_sync(copy_over, spool.fileno(), descriptor)
             await make_durable(descriptor)
         return size
 
@@ -512,18 +518,3 @@ def _entry(path: bytes, s: os.stat_result) -> TreeEntry:
         path, s.st_dev, s.st_ino, s.st_mode, Caller(s.st_uid, s.st_gid), s.st_size, s.st_mtime_ns,
         s.st_ctime_ns, s.st_nlink, s.st_rdev,
     )  # fmt: skip
-
-
-def _copy_over(source: int, target: int, size: int) -> None:
-    """Overwrite a file from its start, unless its disk lacks the room."""
-    before = os.fstat(target).st_size
-    if size > before:
-        try:
-            os.posix_fallocate(target, before, size - before)
-        except OSError:
-            os.ftruncate(target, before)
-            raise
-    copied = 0
-    while copied < size:
-        copied += os.sendfile(target, source, copied, size - copied)
-    os.ftruncate(target, size)
