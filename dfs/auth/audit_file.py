@@ -2,6 +2,8 @@
 
 import logging
 import os
+import stat
+from functools import partial
 from pathlib import Path
 
 from dfs.base.buffers import write_all
@@ -20,10 +22,13 @@ class AuditFile:
         self._path = path
         self._lost = 0  # lines since the file last took one
         self._cause = ""
-        os.close(self._open())
+        descriptor = self._open()
+        if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+            os.close(descriptor)  # A pipe stays open, or its reader would see the end of the file.
 
     def _open(self) -> int:
-        return os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
+        # A pipe whose reader has died must not stop the program.
+        return os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
 
     def append(self, line: str) -> None:
         """Add a line to the file that has the path now."""
@@ -31,7 +36,8 @@ class AuditFile:
             with os.fdopen(self._open(), "r+b", buffering=0) as file:
                 size = os.fstat(file.fileno()).st_size
                 is_torn = size and os.pread(file.fileno(), 1, size - 1) != b"\n"
-                write_all(file.write, (b"\n" if is_torn else b"") + line.encode() + b"\n")
+                data = (b"\n" if is_torn else b"") + line.encode() + b"\n"
+                write_all(partial(os.write, file.fileno()), data)
         except OSError as e:
             self._lost += 1
             self._cause = str(e.strerror)

@@ -7,6 +7,7 @@ import os
 import pytest
 
 from dfs.auth.audit import AuditLog
+from dfs.auth.audit_file import AuditFile
 from dfs.auth.credentials import NODE, OPERATOR
 from dfs.base.clock import SystemClock
 from dfs.base.ids import CLUSTER_SPACE, USER_SPACE
@@ -118,6 +119,17 @@ def test_no_text_breaks_a_line_or_controls_a_terminal(log, tmp_path):
     assert text[:-1].isprintable()
     assert "한글" in text
     assert lines(tmp_path / "log") == [{"who": "user a", "name": name, "key": "\\xff\n"}]
+
+
+def test_a_pipe_gets_each_line_and_no_end_of_file(tmp_path):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as reader:
+        file = AuditFile(pipe)
+        file.append("first")
+        assert reader.read(100) == b"first\n"
+        assert reader.read(100) is None  # The end of the file would be b"".
+    for _ in range(100):  # A pipe without a reader fills up, and must not block.
+        file.append("x" * 1000)
 
 
 def test_a_rotated_log_is_private_too(log, tmp_path):
