@@ -54,6 +54,19 @@ def no_outdated_connections(monkeypatch):
     )
 
 
+def test_the_first_use_is_recorded_before_a_restart_of_the_gateway_can_lose_it():
+    async def story(scene):
+        kv = KV(scene.operator, space=CLUSTER_SPACE)
+        entry = await kv.put(b"user/app", GRANTS.encode())
+        old = await AccessKeyStore(scene.operator).add("app")
+        await kv.put(entry.key, replace(GRANTS, rotating=True).encode(), context=entry.context)
+        await kv_gateway(scene.world)(old)
+        await trio.sleep(1)
+        assert (await kv.get(USE_PREFIX + old.id.encode())).values
+
+    play(story)
+
+
 @pytest.mark.parametrize(("gateway", "removes"), [(s3_gateway, False), (kv_gateway, True)])
 def test_a_rotation_is_not_finished_while_an_old_key_is_in_use(gateway, removes):
     async def story(scene):

@@ -58,7 +58,6 @@ class KeyUseRecorder:
             if not self._unrecorded:
                 self._noted = trio.Event()
                 await self._noted.wait()
-            await trio.sleep(RECORD_INTERVAL)
             oldest = trio.current_time() - QUIET_TIME
             self._unrecorded = {i: use for i, use in self._unrecorded.items() if use.time > oldest}
             for user in sorted({use.key.user for use in self._unrecorded.values()}):
@@ -66,6 +65,7 @@ class KeyUseRecorder:
                     await self._record_if_rotating(user)
                 except DfsError as e:
                     log.warning("cannot record the use of the access keys of %s yet: %s", user, e)
+            await trio.sleep(RECORD_INTERVAL)
 
     async def _record_if_rotating(self, user: str) -> None:
         grants = await self._store.grants(user)
