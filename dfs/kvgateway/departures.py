@@ -11,6 +11,7 @@ from typing import NoReturn, TypeVar
 import trio
 
 from dfs.env import Rpc
+from dfs.kvgateway.errors import KvHttpError
 from dfs.kvgateway.http import KvConnection
 from dfs.rpc.endpoint import RpcEndpoint
 
@@ -56,7 +57,10 @@ class WatchedChange:
             while True:
                 await trio.sleep(POLL)
                 await self._connection.require_waiting()
-        except Exception:
+        except Exception as e:
             if isinstance(self._rpc, RpcEndpoint):
                 self._rpc.recall_undelivered()
+            if isinstance(e, KvHttpError):  # That refusal would say that nothing has begun.
+                message = "The change has not ended in time; the write may still take effect."
+                raise KvHttpError("outcome_unknown", message) from e
             raise

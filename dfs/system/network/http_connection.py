@@ -4,6 +4,7 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from email.utils import formatdate
 from http import HTTPStatus
+from math import inf
 from typing import cast
 
 import h11
@@ -19,7 +20,8 @@ STALL_TIMEOUT = 60.0  # seconds without progress in a body
 LINGER = 10.0  # seconds for which the rest of a refused request is read and discarded
 CHANGE_DEADLINE = 60.0  # seconds after a request's last byte in which its change must begin
 HALF_CLOSE_TIME = 5.0  # seconds after that byte in which a client may close only its own direction
-_PROBE = b"H"  # the first byte of any response
+_PROBES = b"HTTP/1.1 "  # the beginning of any response; each probe sends one of its bytes
+PROBE_VALIDITY = 1.0  # seconds for which an acknowledged probe shows that the client waits
 _PROBE_POLL = 0.005  # seconds
 _KEPT = 1024  # the length of `first_bytes`
 _SLICE = 256 << 10  # bytes for each call to the socket
@@ -42,7 +44,7 @@ class HttpConnection:
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=max_head)
         self._max_head = max_head
         self._head_only = False
-        self._is_half_closed = False  # The client has finished sending, but has taken a probe.
+        self._probed_at = -inf  # when a client that has finished sending last took a probe
         self._sent_early = 0  # bytes of the next response
         self.tcp: trio.SocketStream | None = None  # below the stream
         self.peer = peer
@@ -60,7 +62,7 @@ class HttpConnection:
             return None
         self.status = self.received = self.sent = 0
         self._head_only = False
-        self._is_half_closed = False
+        self._probed_at = -inf
         event = None
         try:
             with trio.move_on_after(HEAD_TIMEOUT) as waiting:
@@ -121,7 +123,8 @@ class HttpConnection:
         if self.tcp is None:
             return True
         peer = peer_state(self.tcp)
-        is_there = peer.is_open or (peer.has_finished and self._is_half_closed)
+        has_taken_probe = trio.current_time() < self._probed_at + PROBE_VALIDITY
+        is_there = peer.is_open or (peer.has_finished and has_taken_probe)
         return is_there and peer.silence <= deadline
 
     async def require_waiting(self, deadline: float = CHANGE_DEADLINE) -> None:
@@ -132,24 +135,27 @@ class HttpConnection:
         """
         while self.tcp is not None and not self.is_waiting(deadline):
             peer = peer_state(self.tcp)
-            if peer.has_finished and not self._is_half_closed and peer.silence < HALF_CLOSE_TIME:
-                await self._probe(self.tcp)
-            elif peer.is_open or (peer.has_finished and self._is_half_closed):
-                reason = f"The gateway could not begin the change within {deadline:g} s: try again."
-                raise self._refusal(408, reason, in_body=True)
-            else:
+            may_read = self._probed_at > -inf or peer.silence < HALF_CLOSE_TIME
+            if not (peer.is_open or (peer.has_finished and may_read)):
                 raise ClientGone("the client has left before its change was made")
+            if peer.silence > deadline or self._sent_early == len(_PROBES):
+                waited = f"{min(peer.silence, deadline):.0f} s"
+                reason = f"The gateway could not begin the change within {waited}: try again."
+                raise self._refusal(408, reason, in_body=True)
+            await self._probe(self.tcp)
 
     async def _probe(self, tcp: trio.SocketStream) -> None:
         """Some clients close their direction after the request. Any other resets the connection."""
-        if not self._sent_early:
-            with trio.CancelScope(shield=True):  # The response must know whether the byte has left.
-                await self._send(_PROBE)
-            self._sent_early = len(_PROBE)
+        sent = self._sent_early + 1
+        with trio.CancelScope(shield=True):  # The response must know whether the byte has left.
+            await self._send(_PROBES[:sent])
+        self._sent_early = sent
+        self._probed_at = -inf
         with trio.move_on_after(HALF_CLOSE_TIME):
             while (peer := peer_state(tcp)).has_finished and peer.unacknowledged:  # noqa: ASYNC110 - no event reports an acknowledgement
                 await trio.sleep(_PROBE_POLL)
-            self._is_half_closed = peer.has_finished
+            if peer.has_finished:
+                self._probed_at = trio.current_time()
 
     async def respond(
         self, status: int, headers: Mapping[str, str], body: bytes | AsyncIterator[_Buffer] = b""

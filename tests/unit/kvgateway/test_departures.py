@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from dfs.client.keys.store import open_store
+from dfs.kvgateway.errors import KvHttpError
 from dfs.kvgateway.http import KvConnection
 from dfs.system.network.http_connection import ClientGone
 from tests.unit.kvgateway.support import Reply, running
@@ -34,3 +35,16 @@ async def test_a_change_that_a_partition_has_delayed_needs_its_client(
         await trio.sleep(20)
         expected = (b"newer",) if leaves else (b"late",) if method == "PUT" else ()
         assert (await other.get(key.encode())).values == expected
+
+
+async def test_a_change_that_has_begun_is_not_reported_as_refused(monkeypatch):
+    async def refuse(_connection):
+        raise KvHttpError("request_timeout", "too late")
+
+    async with running("lww") as site:
+        await site.key("PUT", "lww/k", b"first")
+        site.world.network.isolate("gateway")
+        stream = site.send("PUT", "/v1/keys/lww/k", b"late")
+        await trio.sleep(0.5)
+        monkeypatch.setattr(KvConnection, "require_waiting", refuse)
+        assert (await Reply.read(stream)).status == 504

@@ -70,6 +70,26 @@ async def test_a_client_that_has_left_is_noticed_without_a_read(ends, how, monke
         await connection.require_waiting()
 
 
+@pytest.mark.parametrize("leaves", [False, True])
+async def test_a_half_closed_client_is_probed_again(ends, leaves, monkeypatch):
+    monkeypatch.setattr(http_connection, "PROBE_VALIDITY", 0.05)
+    client, server = ends
+    connection = await received(server)
+    client.shutdown(socket.SHUT_WR)
+    await wait_for_hang_up(connection)
+    await connection.require_waiting()
+    first = client.recv(1)
+    if leaves:
+        client.close()  # The kernel sends nothing, because no data is unread.
+    with trio.fail_after(5), pytest.raises(ClientGone if leaves else BadHttpRequest):
+        while True:
+            await wait_for_hang_up(connection)
+            await connection.require_waiting()
+    if not leaves:
+        await connection.respond(408, {})
+        assert first + client.recv(11, socket.MSG_WAITALL) == b"HTTP/1.1 408"
+
+
 async def test_the_time_before_the_request_is_read_counts_towards_its_deadline(ends):
     _, server = ends
     await trio.sleep(0.1)
