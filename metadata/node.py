@@ -205,6 +205,7 @@ class MetadataNode:
             on_refusal=self._disk_watch.note_refused_keys,
             on_lone_write=self._discard.expect_entries,
             check_clients=partial(refuse_if_clients_break, env.rpc, self._get_map),
+            recent_pause=self._recent_pause,
             check_zone=self._zones.check if self._zones else lambda zone, partition: None,
         )  # fmt: skip
         await kv.keyspaces.load(is_new=store.get(ACTORS_ROW) is None)
@@ -455,6 +456,9 @@ class MetadataNode:
     def is_up(self, node: int) -> bool:
         """Whether metadata node `node` answers, as far as gossip knows."""
         return self.presence is None or self.presence.is_up(node)
+
+    def _recent_pause(self) -> float:
+        return 0.0 if self.presence is None else self.presence.gossip.recent_pause()
 
     def _chunkserver_is_gone(self, node: int) -> bool:
         return self.presence is not None and self.presence.lacks_chunkserver(node)

@@ -302,6 +302,10 @@ class GossipDriver:
         """Whether the member is alive, or is on the map and not yet probed; a suspect is not up."""
         return self.core.is_up(member_key(number, role))
 
+    def recent_pause(self) -> float:
+        """The seconds for which this daemon has stood still just now, at least."""
+        return self.core.recent_pause(self._now())
+
     def shares_map_with(self, address: str) -> bool:
         """Whether gossip works, and shows that the daemon at `address` has this daemon's map."""
         return not self._silent() and self.core.shares_map_with(address)

@@ -122,6 +122,7 @@ class Swim(Disseminator):
         self._serial = 0
         self._reported_map = (0, b"", -inf)  # epoch, digest and time of the last `OtherMapSeen`
         self._sync_pause = JOIN_EVERY
+        self._paused_from = self._paused_until = -inf  # the last pause of this process
         self._probe_at = self._sync_at = self._contact_dead_at = self._beat_at = inf
 
     # ---------------------------------------------------------------------------------- events
@@ -237,6 +238,7 @@ class Swim(Disseminator):
             return out
         late = now - self._watch_at()
         if late > STALL_THRESHOLD:
+            self._paused_from, self._paused_until = now - late, now
             self._slept(late)
         # A tick is due at least this often, even when probes are slower, so that a pause is
         # noticed.
@@ -281,6 +283,13 @@ class Swim(Disseminator):
         if self._suspicions:
             found = min(found, min(s.deadline for s in self._suspicions.values()))
         return found
+
+    def recent_pause(self, now: float) -> float:
+        """The seconds for which this process has stood still just now, at least."""
+        overdue = now - self._watch_at()  # The tick that notices the pause may come after the call.
+        if now - self._paused_until < STALL_THRESHOLD:
+            return max(overdue, self._paused_until - self._paused_from)
+        return 0.0 if self.stopped else max(0.0, overdue)
 
     def leave(self) -> list[Effect]:
         """Announce the departure to some peers, which spread it, and then stop."""

@@ -70,6 +70,7 @@ log = logging.getLogger(__name__)
 
 MAX_TIMEOUT = 30.0  # seconds an operation may take, whatever its caller is ready to wait
 MARGIN = (0.25, 0.2)  # seconds, share of the time given: what an answer needs to get back in time
+MIN_PAUSE = 1.0  # seconds; a shorter pause of the process is usual on a busy machine
 _ALARM_SLACK = TICK / 2  # seconds; rounding must not let the alarm ring before anything is due
 _REMOTE = frozenset((GET, MERGE, HINT))  # the requests that a peer may send
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy)  # errors after which the next replica is tried
@@ -100,6 +101,7 @@ class KvService:
         on_stored: Callable[[Iterable[int]], None] = lambda sizes: None,
         on_refusal: Callable[[], None] = lambda: None,
         check_clients: ClientCheck | None = None,
+        recent_pause: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """Serve the registers in `store`.
 
@@ -111,6 +113,7 @@ class KvService:
         `on_lone_write` is called when this node has stored a write that it must hand over.
         `check_zone` is `ZoneSettlement.check`, which raises `Busy` while a zone's quorum must wait.
         `on_stored` is for `KvWriter`, and `check_clients` for `RegisterFormatSwitch`.
+        `recent_pause` returns the seconds for which the process has stood still just now.
         """
         self._env = env
         self._on_lone_write = on_lone_write
@@ -121,6 +124,7 @@ class KvService:
         self._admit_user = admit_user or admit
         self._is_nearly_full = is_nearly_full
         self._on_refusal = on_refusal
+        self._recent_pause = recent_pause
         self._peer_space = PeerSpace(env, number, get_map)
         current = get_map()
         self.format = RegisterFormatSwitch(env.rpc, get_map, store, check_clients)
@@ -222,6 +226,7 @@ class KvService:
     def _put(
         self, ctx: RequestContext, request: KvPutRequest, _data: memoryview
     ) -> HandlerResult[KvPutReply]:
+        self._refuse_if_abandoned(ctx)
         keeper = self._keeper
         if keeper is not None:
             if ctx.epoch > keeper.current.epoch:
@@ -264,6 +269,17 @@ class KvService:
             return self._forward(ctx, kv_rpc.PUT, request, self.core.order(e.details))
         self._do(now, effects)
         return answer
+
+    def _refuse_if_abandoned(self, ctx: RequestContext) -> None:
+        """Raise `Busy` for a put that may have waited in its socket until its deadline had passed.
+
+        A deadline starts when the node reads the request. The sender of such a put has gone on with
+        another node, so the put would undo later writes. A sender that still waits tries again.
+        """
+        pause = self._recent_pause()
+        if pause > max(MIN_PAUSE, ctx.deadline - self._env.clock.monotonic()):
+            name = self._get_map().name_of(self._number)
+            raise Busy(f"{name} has stood still for {pause:.0f} s: try again")
 
     def _admit_value(self, space: int, row: bytes, size: int) -> None:
         if space != USER_SPACE:

@@ -13,14 +13,19 @@ import sys
 import time
 
 import pytest
+import trio
 
+from dfs.base.ids import USER_SPACE
+from dfs.client.kv import KV
 from dfs.cluster.map import METADATA
 from dfs.disk.real import disk_at
-from dfs.errors import DiskFull, InvalidArgument
+from dfs.errors import DeadlineExceeded, DiskFull, InvalidArgument
 from dfs.metadata.kv.replica import partition_of_row, row_of
 from dfs.metadata.store import manifest
 from dfs.metadata.store.tables.table import open_table
 from dfs.metadata.sync.workers import RECHECK_DELAY
+from dfs.rpc import calls
+from dfs.wire.methods import kv_rpc
 from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_gone
 from tests.support.waiting import wait_until
 from tests.support.workloads.kvload import Load
@@ -147,6 +152,26 @@ def test_a_paused_node_resumes_without_losing_data(five):
     load.check(level="quorum")
     print(f"  replicas are equal after {converged(five, load):.1f} s")
     load.check()
+
+
+def test_a_paused_node_does_not_execute_a_put_that_its_client_has_given_up(five):
+    async def work(cluster):
+        kv = KV(cluster)
+        address = next(x.metadata_addr for x in cluster.get_map().nodes if x.name == "node2")
+        put = kv_rpc.KvPutRequest(USER_SPACE, b"abandoned", b"late", b"", {})
+        await calls.call(cluster.rpc, address, kv_rpc.PUT, put._replace(key=b"warm"), timeout=20)
+        five.kill("node2", sig=signal.SIGSTOP)
+        try:
+            with pytest.raises(DeadlineExceeded):
+                await calls.call(cluster.rpc, address, kv_rpc.PUT, put, timeout=1)
+            await trio.sleep(2)
+        finally:
+            five.kill("node2", sig=signal.SIGCONT)
+        await trio.sleep(2)
+        await calls.call(cluster.rpc, address, kv_rpc.PUT, put._replace(key=b"after"), timeout=20)
+        return (await kv.get(put.key, level="all")).values
+
+    assert five.ask(work) == ()
 
 
 # ------------------------------------------------------------------------------------------ clients
