@@ -81,10 +81,14 @@ async def test_a_half_closed_client_is_probed_again(ends, leaves, monkeypatch):
     first = client.recv(1)
     if leaves:
         client.close()  # The kernel sends nothing, because no data is unread.
-    with trio.fail_after(5), pytest.raises(ClientGone if leaves else BadHttpRequest):
+
+    async def keep_asking():
         while True:
             await wait_for_hang_up(connection)
             await connection.require_waiting()
+
+    with trio.fail_after(5), pytest.raises(ClientGone if leaves else BadHttpRequest):
+        await keep_asking()
     if not leaves:
         await connection.respond(408, {})
         assert first + client.recv(11, socket.MSG_WAITALL) == b"HTTP/1.1 408"
