@@ -1,4 +1,40 @@
-"""The mount service as a program: its HTTP API, its start-up and its shutdown."""
+"""The mount service as a program: its HTTP API, its start-up and its shutdown.
+
+The API is HTTP with JSON bodies on Unix sockets. Only root and the service's own user can connect.
+`messages.py` declares the bodies, and `client.py` is the client for trio programs. A request that
+waits for a mount takes an optional `wait`, a timeout of at most `MAX_WAIT` seconds.
+
+- `GET /mounts` returns a list of objects with `volume`, `target`, `options`, `block`, `healthy`,
+  `problem`, `since` (Unix time), `broken` (reasons by container), `fenced`, and `fences`: the
+  reasons by device number, including replaced mounts that containers still have.
+- `POST /attach` takes the fields below, and replies when the mount responds.
+- `POST /attach-copy` takes `source`, `target` and `group` (a GID or null). It does the same for a
+  new mount with the volume, options and secrets of the mount at `source`.
+- `POST /reattach` repeats the `/attach` of `target`, with its stored secrets.
+- `POST /renew` stores a new `credential` and `key` for `target`.
+- `POST /regroup` replies when a mount with `group` has replaced the unused one at `target`.
+- `POST /detach` replies when all writes of `target` are committed.
+- `GET /capacity` returns the `memory` limit in bytes, and the `max_volumes` that fit into it.
+- `GET /healthz` returns the problem of each failing target, or `{}` if all mounts respond.
+
+These are the fields of `/attach`, of which the first two are required:
+
+    volume                `NAME` or `NAME:/DIRECTORY`
+    target                the absolute path of an empty directory, which is created if necessary
+    exclusive, read_only  booleans that select the access mode; at most one can be true
+    options               a list of mount options, as in /etc/fstab
+    group                 a GID to show as the group of all files, with the owner's permissions
+    cluster               the path of a cluster file to use in place of the service's own
+    credential            the content of a `credential.pem` or of a user's credential file
+    block                 the type of a block volume
+    key                   the key of an encrypted volume
+
+An error response has a status of 400 or higher. Its body has the message in `error`, and the `code`
+and `details` of the exception in `dfs.errors`.
+
+The same sockets serve Docker's volume plugin protocol, such as `POST /VolumeDriver.Mount`. The
+plugin's scope is `local`, because each machine keeps its own volume names and options.
+"""
 
 import logging
 import math

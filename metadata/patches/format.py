@@ -3,7 +3,7 @@
 An overwritten page changes three items of a leaf that has some two hundred. A metadata node
 therefore compresses such a leaf against a *base*, which has the items of an earlier version. As
 with the deltas of Git, the ID is still the hash of the whole node, and only whole nodes are sent.
-docs/reference/tree-patches.md has the invariants and the failure cases.
+The package's docstring has the invariants, the failure cases and the costs.
 
 The versions of a node form a *series*, which is named by a hash of the node's level and last key.
 That key is a boundary, and so outlasts the edits. Numbers are big-endian, and count down from
