@@ -19,6 +19,23 @@ page is thus a leaf of a Merkle tree with three levels of eight (`dfs.chunks.exc
 The ID covers each byte twice: through its page and through its block. Only the writer computes
 both digests. Puts, scrubs, repairs and long reads check those of the blocks, in an eighth of the
 calls. As with parity, nobody but a reader would notice a writer that computed wrong page digests.
+
+For a range of up to 256 KiB, a chunkserver replies with an excerpt. A longer range comes as whole
+blocks. Blocks also remain the unit of scrubs, repairs, backups and erasure coding. While a data
+fragment is unavailable, a read of one of its pages therefore fetches a block from each of k other
+fragments. Rewriting keeps paged data paged. The reads of one paged chunk go to the same replica
+while the replicas are similarly fast, so only one server caches it.
+
+`tests/bench/paged_chunks.py` measured these CPU times in ms per MiB for a chunk of 4 MiB, on one
+core of a shared AMD EPYC with AVX2. Writers encode, chunkservers verify, and readers decode.
+
+    Data       Form      Encode  Verify  Decode  Stored size
+    Random     ordinary  0.35    0.35    0.36    1.00
+    Random     paged     0.88    0.30    0.40    1.01
+    Text       ordinary  4.15    1.41    1.53    0.33
+    Text       paged     5.73    0.16    2.10    0.38
+    Encrypted  ordinary  1.15    0.29    0.87    1.00
+    Encrypted  paged     2.60    0.31    1.35    1.01
 """
 
 import struct

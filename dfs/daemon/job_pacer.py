@@ -6,6 +6,25 @@ The kernel cannot do this for us. A job shares the cgroup of its daemon, and wit
 high weight. A nice value counts only within that cgroup, and a further cgroup needs privileges. The
 process therefore sleeps in the handler of a timer that counts its CPU time, which costs an idle job
 nothing. Time spent waiting for a CPU, a disk or a peer counts as sleep.
+
+These jobs are deferred until they are due:
+
+- Garbage collection, with restore points, is due when `dfs gc run` or a writer waits, a disk is
+  filling up, the last cycle left work, or this cycle has run for 20 s.
+- A checkpoint is due when its backlog is a quarter above the trigger, or when a request waits and
+  the job has run for 1 s.
+- The sums for quotas are due when a request waits and the update has run for 1 s.
+- A flush or merge of the store is due when writers are halfway to a stall, a table is damaged, or
+  space is needed.
+- A scrub of the store is never due.
+
+No job is deferred while another one waits for its process. Geo-replication and health checks are
+never deferred. Neither are cleaning, erasure conversion and key expiry, which write to the volumes
+of programs and take their own pauses.
+
+A daemon starts a job only if it has found work for it. It cleans no volume that has an exclusive
+writer, and updates no sums of an unchanged one. Garbage collection runs each minute, because
+restore points expire with time.
 """
 
 import signal

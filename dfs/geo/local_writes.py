@@ -16,6 +16,10 @@ any step changes this.
 
 The leader closes an unresponsive session, as it does for a lease. That client's reintegration then
 finds the changed file. Its next session answers no flush until it has the buffered writes.
+
+The barrier does not wait for slow writes. A session whose flush is slow lists the files that are
+dirty or open for writing, and only their versions wait for a later cycle. A list of over 1,024
+files stands for all files.
 """
 
 from collections.abc import Collection

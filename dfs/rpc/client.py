@@ -11,6 +11,14 @@ from time to time, so a request that is answered quickly costs no measurement.
 A *stream* is the number that matches a reply to its request. A request's `meta` is its encoded
 method and arguments, and `data` is its payload. The circuit breaker (`dfs.rpc.breaker`) is `CLOSED`
 while the peer is healthy. Otherwise it can fail requests without sending them.
+
+A cancellation never interrupts a handler. Its effect depends on the state of the request:
+
+- A request that has not begun to leave is never sent.
+- If its reply has not begun to leave, the server drops a reply of the classes `large`, `bulk` and
+  `background`. Releases up to 0.5 send it.
+- A request or reply that is under way is finished, unless its `bulk` connection carries nothing
+  else. The client then resets the connection after 0.25 s.
 """
 
 import logging

@@ -12,6 +12,9 @@ daemon. The earlier steps do not wait for chunkservers, because keys need none.
 
 The row `nformat` holds the level twice. COMPAT(0.6): earlier releases raise the level by themselves
 to the lowest second value of all nodes, in the row and in `reg.format`.
+
+What stops an older daemon with its own directory is `"format": 2` in the file `MARKER` of a
+chunkserver, and the format in the store of a metadata node of 0.4 or 0.5.
 """
 
 import logging

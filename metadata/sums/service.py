@@ -1,4 +1,8 @@
-"""Serves the methods `sums.*`, and keeps the tables of the volumes that have been asked about."""
+"""Serves the methods `sums.*`, and keeps the tables of the volumes that have been asked about.
+
+Each update forces a checkpoint. If updates take seconds, those for background work are therefore up
+to two minutes apart instead of one, unless a GC cycle asks for them.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable

@@ -3,6 +3,15 @@
 A chunk whose place on a local disk is known is read from there. Any other comes from this machine's
 chunkserver if that is a replica, or else from the server that the general path would ask first.
 Only quick, healthy servers get lanes, because the general path has the rules for all others.
+
+Lanes serve both forms of chunks, and close when their access is revoked. A read takes the general
+path if the server lacks the chunk or cannot read it, or if the reply fails verification. A lane
+closes if no reply comes in time, the connection breaks, or a record is malformed. Another lane
+opens when all lanes to a server are busy. A server refuses one if it runs release 0.6 or earlier,
+or already has 128 lanes.
+
+Readers other than a mount, and mounts with a disk cache or pyfuse3, use a lane for one read of up
+to 64 KiB at a time. A local reader reads single pages once it has read a chunk twice.
 """
 
 import logging

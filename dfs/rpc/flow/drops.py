@@ -8,6 +8,8 @@ When dozens of connections overfill a slow link, TCP loses several retransmissio
 live connection is silent for many seconds. An endpoint that has just seen such loss waits longer,
 unless all its connections are silent together, which loss does not explain. The longer wait also
 ends when the path proves *clear*: many handshakes in a row meet neither loss nor a queue.
+
+When an endpoint suspects one connection, it tests all its others at the same time.
 """
 
 import logging

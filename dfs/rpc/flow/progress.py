@@ -3,6 +3,14 @@
 A request *moves* while the peer's host acknowledges its bytes or those ahead of it, and while its
 reply or the replies ahead of that arrive. The rest of its time is *silence*, which its timeout
 limits. The rule needs no help from the server. All times are those of trio's clock.
+
+Time in the server's handler counts as silence, even on a busy connection.
+
+A read or a write of a chunk also moves with the queue of the server's disk. After 2 s, the client
+asks the chunkserver about its queue. The request then waits for as long as the disk finishes
+earlier requests of any client. A write passes that queue several times, so the oldest write of a
+server may take about eight times as long as its reads currently do. With chunkservers of release
+0.5 or earlier, only a client's own reads count.
 """
 
 from math import inf

@@ -2,6 +2,9 @@
 
 A modem can hold seconds of data. The connection that fills its queue measures the delay first, so
 all connections to a host share their measurements.
+
+If deep queues raise the round trip to a host above 0.2 s, the timeouts for requests and new
+connections grow by twice that round trip, at most by 10 s for each exchange.
 """
 
 from math import inf

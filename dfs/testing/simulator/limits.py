@@ -2,6 +2,44 @@
 
 The idea is that of FoundationDB's randomized knobs. A seed selects some rows of `LIMITS` and a
 value for each. The selection has its own random numbers, and runs outside `shrunk` are unaffected.
+
+These counters of the product roll over. docs/reference/counters.md has those that a user sees.
+
+- Inode numbers of a client (2^24): the client continues with a session ID that it reserved at half.
+  The reservation recalls a lease on `/` once.
+- File IDs of a site's worker (2^39): the worker takes a new identity, as after a restart.
+- Log segments of the metadata store (32 bits in the header): the field wraps, and the file name has
+  the whole number.
+- Hints for a node that is down (32 bits and a time): the counter wraps, and skips keys that exist.
+- Data version of a file's count of holes (12 bits): it wraps. Only `st_blocks` and quotas depend on
+  it, and only after clients that do not keep the count have written the file.
+- Inode numbers in `.snapshots` (63-bit hashes): a collision takes the next number. A mount forgets
+  the numbers that the kernel has released.
+- Intent log (a ring of 32 MiB): it wraps. While it is full, `fsync` waits for the journal.
+- Handoff log of `--survive` (two spaces of 256 MiB): the mount copies the live records to the other
+  space.
+- Results of a client's lost sessions (the newest 1,000): a commit that is still in doubt is
+  repeated, or reported as lost if it appends.
+- Conflict windows and journal tails (bounded): an older transaction runs again, and an older client
+  loads a checkpoint.
+
+These counters last a century at the given rate, which is calculated from their size:
+
+- Journal entries, ballots, commits, lease epochs, intent generations, data versions, RPC IDs, lock
+  tickets, boots, gossip incarnations, GC cycles (at least 62 bits): 1 billion a second.
+- Handles, requests and changes of a mount with `--survive` (56 bits): 10 million a second, with 10
+  restarts a second.
+- Positions in the store's log and the intent log (at least 63 bits): 2.7 GiB/s on a node.
+- Journal segments (2^32 of 64 MiB): 87 MiB/s of metadata changes on a node.
+- Chunk segments (2^32 of 1 GiB): 1.3 GiB/s on a disk, or 1.3 segments a second.
+- Tables of the metadata store (64 bits): 5 billion a second.
+- Generations of a backup catalog (10 digits): 3 runs a second.
+- Version vector of a key (over 600,000 entries of 20 bytes in a row of 16 MiB): 16 changes a day of
+  the nodes that store the key.
+- Forced recoveries (4,294): 42 a year.
+
+File times are valid until 2554 and other timestamps until at least 2262. The exception is the time
+on chunks that a new cluster stores before its first GC cycle, which must be before 2116.
 """
 
 import contextlib

@@ -7,6 +7,9 @@ Compacting a window reads 4 MiB and writes it to every replica, however little o
 window with scattered overwrites therefore waits until they add up (`extents.is_lightly_patched`).
 A file that gets bulk writes is also left alone until they pause, or for a bounded time. A session
 compacts one window at a time, because files that are written together become due together.
+
+If one commit spans more than 512 MiB of a file, compaction examines the window of only every
+sixteenth write. Such a window is thus rewritten about sixteen writes later than otherwise.
 """
 
 import logging

@@ -7,6 +7,21 @@ disks have room for (`dfs.metadata.sums`). `dfs.volume.ageing` has the rule and 
 A writer also needs *credit*, which only its own overwrites earn. A small change to a clone or a
 restored backup thus does not make it copy what an earlier writer has aged. A mount that takes
 the cluster's place needs no credit, unless its volume is a clone (`look_later`).
+
+With pages of 8 KiB, a window qualifies when about an eighth of it is overwritten, so the budget is
+eight bytes for each overwritten byte. Windows with fewer overwrites stay as they are. A window
+waits until it has not changed for ten minutes, or until no fragmented window of the volume has
+changed for about a minute. A pass takes up to 4,096 windows, one at a time, and rests three times
+as long as it works. Passes begin at least five minutes apart.
+
+These rules keep shared data shared:
+
+- It skips windows that were copied with `copy_file_range` and still share their overwritten pages.
+- A writer copies at most eight times the bytes that it has itself overwritten. This does not apply
+  to exclusive mounts and mounts of encrypted volumes, unless the volume is a clone whose source or
+  sibling still exists. A user who is restricted to some volumes cannot check that, and keeps the
+  limit for every clone.
+- The cluster leaves clones and their source to their writers, because each would get its own copy.
 """
 
 import logging

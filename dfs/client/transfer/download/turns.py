@@ -1,4 +1,8 @@
-"""Shares the link and the local disk among the files of one download."""
+"""Shares the link and the local disk among the files of one download.
+
+A file that finds the disk full is tried again alone if it fits, so one that is too large does not
+make the others fail.
+"""
 
 import contextlib
 from collections.abc import AsyncIterator
