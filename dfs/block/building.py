@@ -1,4 +1,8 @@
-"""Builds the stack of a block volume on its image mount."""
+"""Builds the stack of a block volume on its image mount.
+
+A new volume has the empty file `/unformatted` instead of an image. The first writable mount formats
+`/image.new`, renames it, and deletes that marker.
+"""
 
 import contextlib
 import errno

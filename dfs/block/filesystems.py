@@ -2,6 +2,19 @@
 
 A volume moves between machines, so its image has only features that Linux 5.10 knows, whatever the
 defaults of the formatting machine are. `docs/reference/measurements.md` compares the alternatives.
+
+The other settings have these reasons:
+
+- With sectors of 512 bytes and blocks of 4 KiB, O_DIRECT works with either alignment, and XFS
+  writes shorter log records.
+- With direct I/O on the loop device, reads run concurrently, and the kernel caches each page once.
+- The kernel's scheduler and read-ahead stay, because the mount process joins writes and reads ahead
+  by itself.
+- The queue has 32 requests of up to 512 KiB and no write-back throttling, so that a small write
+  does not wait behind a copy in the kernel (`device_queue.py`).
+- With `discard`, deleted files give their space back.
+- ext4 has no reserved blocks, so all users get the whole size. With `errors=remount-ro`, writing
+  stops when the kernel finds damage.
 """
 
 from typing import NamedTuple

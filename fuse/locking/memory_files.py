@@ -2,6 +2,17 @@
 
 FUSE does not report mappings, and the content of such a file may be only in another machine's
 memory. The evidence is therefore the locked byte, the file's name, and the database beside it.
+
+Each kind of mount has its own evidence:
+
+- With the default transport, SQLite takes a shared lock on exactly byte 128 of `NAME-shm`, while
+  `NAME-wal` exists. LMDB takes one on exactly byte 0 of `lock.mdb`, or of `NAME-lock` if `NAME` is
+  an LMDB file.
+- With pyfuse3, SQLite opens `NAME-wal` or `NAME-shm` with O_RDWR, or unlinks it, while `NAME` is
+  open. LMDB opens `lock.mdb` with O_RDWR, or `NAME-lock` unless `NAME` is something else. The mount
+  locks byte 0 while that file is open.
+- On a read-only mount, SQLite takes its lock, or with pyfuse3 tries to create `NAME-wal`. LMDB
+  tries to create the lock file while the database is open.
 """
 
 import errno

@@ -1,4 +1,9 @@
-"""The set of chunks that the destination of a transfer already has."""
+"""The set of chunks that the destination of a transfer already has.
+
+A stream has each chunk once, also after a resumption, and an increment leaves out the chunks of its
+base. To find those of copied files, the sender searches 8 MiB of the base's metadata, plus as much
+as the size of the increment's own chunks.
+"""
 
 import logging
 from collections.abc import Iterable

@@ -1,4 +1,9 @@
-"""Reading files: committed extents, overlaid with uncommitted writes, and read-ahead."""
+"""Reading files: committed extents, overlaid with uncommitted writes, and read-ahead.
+
+In a scan of an aged file, one request fetches up to 256 overwritten pages or 2 MiB, also from a
+local chunkserver. A chunkserver of release 0.5 gets a request for each page. A page in a chunk that
+is not paged costs its block of 64 KiB.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence

@@ -6,6 +6,9 @@ lost writes, so it counts as a fenced mount for as long as anything uses it.
 
 Containers keep a failed stack after it has left the target, when no table of the kernel connects
 the two any more. The service therefore records each stack in an empty file.
+
+The image mount of the target `DIR/NAME` is in `DIR/.NAME.dfs-block`, which only root can enter. The
+health probe asks the image mount, so a frozen file system counts as healthy.
 """
 
 import logging

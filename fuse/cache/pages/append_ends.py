@@ -4,9 +4,9 @@ The kernel does not mark the last part of a write, and a writer can stall betwee
 time. A commit in that pause would let another client's append land inside the write.
 
 The writer holds the inode's lock throughout. Any other request that the kernel sends under that
-lock therefore proves the end. If none arrives, a helper process causes one: the SETATTR of
-`dfs.fuse.cache.pages.kept_pages`, which changes nothing. While the mount delays its reply to that
-request, no append can begin.
+lock therefore proves the end. If none arrives within 0.25 s, a helper process causes one: the
+SETATTR of `dfs.fuse.cache.pages.kept_pages`, which changes nothing. While the mount delays its
+reply to that request, no append can begin.
 """
 
 import logging

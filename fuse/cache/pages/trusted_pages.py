@@ -8,6 +8,11 @@ as long as no mount process runs. A running process drops them in three cases:
   because an OPEN waits for the leader, which refuses the mount after another writer.
 - A change may have passed the kernel by; see `doubt`.
 - The mount ends while files are open; see `dfs.fuse.kernel.last_sweep`.
+
+The second case covers a failed change of a file, and all open files when `--survive` replaces the
+process. Those drops run in the background. The third covers a fence, a forced unmount and a
+supervisor that gives up, after which reads fail. The first `fstat`, `SEEK_END` or read beyond the
+end of a file after a write still needs a request.
 """
 
 import logging

@@ -7,6 +7,9 @@ keys, or with an earlier keyspace of the same prefix.
 The ledger has two *accounts* for a keyspace: its ID for the rows with values, and `tombstones_of`
 the ID for the others. `foreign_of` an account is the part of it outside the node's own partitions:
 writes that the node took alone, and rows that it has yet to hand over.
+
+A request ID takes 24 bytes. Each overwrite adds 16 bytes to a row, up to 1 KiB for each node that
+writes the key, or 17 KiB with resent calls.
 """
 
 from collections.abc import Callable, Iterable

@@ -11,6 +11,10 @@ So the record is complete for as long as the placeholder is open, whichever node
 releases keep placeholders apart from the sessions, and close one when they stop recording for it.
 
 This is control state. The module does no I/O and reads no clock.
+
+An absence lasts a day. After its first five minutes, lease holders repeat their latest 256 locks
+without a round trip. A new `--survive` process that inherits locks causes the same entries for five
+minutes, or for a day if the leader changes within that time.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,9 @@
-"""The set of files with uncommitted writes, and the limit on their total size."""
+"""The set of files with uncommitted writes, and the limit on their total size.
+
+Writers also wait while 8 to 32 MiB are being uploaded, which is one second of the link's rate plus
+what chunkservers are passing on, and commit at four times as much. Files with up to 1 MiB of new
+writes share a further eighth without waiting. A mount can exceed a quota by the sum.
+"""
 
 import sys
 from math import inf

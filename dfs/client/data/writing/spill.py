@@ -17,6 +17,9 @@ not share a chunk, because a surviving file would keep the data of a purged one
 (`dfs.client.history.purge`). If the chunkservers fail or are slow, the batch is sent with the
 bytes, which `dfs.client.data.rewriting.draining` moves later. A recall or a deletion thus never
 depends on chunkservers.
+
+For staged files, the last successful upload must be at most 2 s old, and an upload of 4 s counts as
+slow. Up to 2.5 MiB of them then stay inline, as they may after a crash or a lost lease.
 """
 
 import logging
