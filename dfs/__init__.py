@@ -7,6 +7,24 @@
 
 They run under trio; `dfs.blocking` has the same for scripts and notebooks.  Both are loaded when
 they are used: everything else in here, daemons included, begins with this module.
+
+A package never imports one from a row above it. `pyproject.toml` has the complete contract.
+
+- `fuse`, `metadata`, `chunkserver`: the mount process and the two daemons.
+- `cli`, `csi`, `kubernetes`, `compose`, `dashboard`, `s3`, `kvgateway`, `gateway`, `mountservice`:
+  the `dfs` command, the services for containers, the dashboard and the gateways.
+- `diagnostics`: `dfs doctor` and `dfs bench`.
+- `testing`: the simulator, which alone may also import the daemons.
+- `monitor`: the health checks (`monitor/README.md`).
+- `admin`: cluster administration and scheduled backups.
+- `block`: block volumes (`block/README.md`).
+- `geo`, `mounts`: mirrors and sites; what a mount process shares with its managers.
+- `blocking`, `fsspec`: the client library for programs that do not use trio.
+- `client`, `daemon`: the client library; the code that both daemons share.
+- `rpc`, `disk`: the real network and disk.
+- `auth`, `gossip`, `wire`: credentials and grants; SWIM; frames and RPC methods.
+- `volume`, `chunks`, `cluster`: pure data structures: the tree, the chunk format, the cluster map.
+- `base`, `system`: encoding, hashing and IDs; the operating system.
 """
 
 import sys

@@ -2,6 +2,8 @@
 
 The event loop then works once for a batch of TLS records, instead of once for each. Every server
 uses this channel, and so does each bulk link of a client.
+
+The threads encrypt into memory buffers, because an `SSLSocket` makes a system call for each record.
 """
 
 import socket

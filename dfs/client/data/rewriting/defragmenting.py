@@ -16,7 +16,8 @@ as long as it works. Passes begin at least five minutes apart.
 
 These rules keep shared data shared:
 
-- It skips windows that were copied with `copy_file_range` and still share their overwritten pages.
+- A pass skips windows that were copied with `copy_file_range` and still share their overwritten
+  pages.
 - A writer copies at most eight times the bytes that it has itself overwritten. This does not apply
   to exclusive mounts and mounts of encrypted volumes, unless the volume is a clone whose source or
   sibling still exists. A user who is restricted to some volumes cannot check that, and keeps the

@@ -88,7 +88,17 @@ T = TypeVar("T")
 
 
 class WriteRoute(Enum):
-    """Where a commit puts the buffered bytes of a file. `docs/architecture.md` has the table."""
+    """Where a commit puts the buffered bytes of a file. It takes the first route that fits.
+
+        Route    Up to     Condition
+        INLINE   4 KiB     None
+        INLINE   16 KiB    A write lease
+        LOGGED   96 KiB    A write lease, from the file's second `fsync` on
+        STAGED   512 KiB   A write lease, and a whole file that was never synced
+        CHUNKS   Any size  None
+
+    Encrypted volumes always use `CHUNKS`. So does a writer that outruns the later uploads.
+    """
 
     INLINE = auto()  # into the transaction
     LOGGED = auto()  # into an intent, and later into a chunk with other writes of the file

@@ -3,6 +3,9 @@
 One intent is in flight at a time, and the next carries all operations made in the meantime. An
 intent goes to the fastest majority of witnesses, and to a spare one for each that fails. It is
 never resent: the journal is the fallback. `metadata/intents/README.md` describes the protocol.
+
+A fast path such as this one stays in dfs only if it gains at least 10 % for some workload, which
+`tests/bench/fast_paths.py` measures.
 """
 
 import logging

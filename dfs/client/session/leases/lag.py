@@ -4,7 +4,7 @@ A recall arrives after all earlier entries, and a fast writer can make minutes o
 link. The writer would wait until the leader ends the lagging session. That session therefore
 returns its leases without a recall, shortly before they would expire.
 
-That happens at a lag of 8 s.
+A session counts as lagging when it is 8 s behind the journal.
 """
 
 from dfs.client.session.requests.sending_reports import SendingReporter
