@@ -1,22 +1,37 @@
-"""The guides and the notes beside the code stay short enough to be read to the end."""
+"""The manual and the notes beside the code stay short enough to be read to the end."""
 
 import pytest
+from manual.generate import GENERATORS
 from manual.pages import ROOT, all_pages
+
+JSON_FIELDS = "docs/reference/json.md"  # It grows with the commands, so it has its own budget.
+
+
+def words_in(pages):
+    return sum(len(page.read_text().split()) for page in pages)
 
 
 @pytest.mark.parametrize(
     ("patterns", "budget"),
-    [(["README.md", "docs/*.md"], 48_000), (["docs/performance.md"], 1_500)],
-    ids=["guides", "performance"],
+    [
+        (["README.md", "docs/*.md"], 46_000),
+        (["docs/performance.md"], 1_500),
+        ([JSON_FIELDS], 4_400),
+    ],
+    ids=["guides", "performance", "json"],
 )
 def test_pages_stay_within_their_budget_of_words(patterns, budget):
-    pages = [page for pattern in patterns for page in ROOT.glob(pattern)]
-    words = sum(len(page.read_text().split()) for page in pages)
-    assert 0 < words <= budget, "move special cases to `--help`, error messages or the reference"
+    words = words_in(page for pattern in patterns for page in ROOT.glob(pattern))
+    assert 0 < words <= budget, "delete what `--help`, error messages or the reference repeat"
+
+
+def test_the_written_reference_stays_within_its_budget_of_words():
+    reference = {page for page in all_pages() if page.startswith("docs/reference/")}
+    words = words_in(ROOT / page for page in reference - GENERATORS.keys() - {JSON_FIELDS})
+    assert 0 < words <= 28_000, "explain internals in the docstring of their module"
 
 
 def test_the_notes_beside_the_code_stay_within_their_budget_of_words():
     folders = ("dfs/", "metadata/", "chunkserver/", "fuse/", "tests/", "deploy/")
-    notes = [ROOT / page for page in all_pages() if page.startswith(folders)]
-    words = sum(len(note.read_text().split()) for note in notes)
+    words = words_in(ROOT / page for page in all_pages() if page.startswith(folders))
     assert 0 < words <= 45_000, "explain a single module in its docstring, and only there"
