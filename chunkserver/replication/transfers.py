@@ -8,9 +8,7 @@ so that queues stay short. If a transfer is slow even so, the link or a disk is 
 the worker leaves it to the programs for almost as long as the transfer took. It thus never starves.
 Chunks are spread over all servers, so the programs of this server stand for those of its peers.
 
-A yielding worker keeps about 4 MiB in flight, and pauses for the time that a transfer took beyond
-0.1 s. The rate counts the transfers that the server starts, including all fragments that a rebuild
-reads.
+The rate counts the transfers that the server starts, including all fragments that a rebuild reads.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection

@@ -7,7 +7,7 @@ The other settings have these reasons:
 
 - With sectors of 512 bytes and blocks of 4 KiB, O_DIRECT works with either alignment, and XFS
   writes shorter log records.
-- With direct I/O on the loop device, reads run concurrently, and the kernel caches each page once.
+- With direct I/O on the loop device, reads run concurrently.
 - The kernel's scheduler and read-ahead stay, because the mount process joins writes and reads ahead
   by itself.
 - The queue has 32 requests of up to 512 KiB and no write-back throttling, so that a small write

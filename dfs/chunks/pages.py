@@ -21,10 +21,10 @@ both digests. Puts, scrubs, repairs and long reads check those of the blocks, in
 calls. As with parity, nobody but a reader would notice a writer that computed wrong page digests.
 
 For a range of up to 256 KiB, a chunkserver replies with an excerpt. A longer range comes as whole
-blocks. Blocks also remain the unit of scrubs, repairs, backups and erasure coding. While a data
-fragment is unavailable, a read of one of its pages therefore fetches a block from each of k other
-fragments. Rewriting keeps paged data paged. The reads of one paged chunk go to the same replica
-while the replicas are similarly fast, so only one server caches it.
+blocks. Blocks also remain the unit of backups and erasure coding. While a data fragment is
+unavailable, a read of one of its pages therefore fetches a block from each of k other fragments.
+Rewriting keeps paged data paged. The reads of one paged chunk go to the same replica while the
+replicas are similarly fast, so only one server caches it.
 
 `tests/bench/paged_chunks.py` measured these CPU times in ms per MiB for a chunk of 4 MiB, on one
 core of a shared AMD EPYC with AVX2. Writers encode, chunkservers verify, and readers decode.

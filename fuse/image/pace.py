@@ -8,7 +8,7 @@ time is short after a flush, because flushes come in series, and grows while non
 A small write may exceed the bound, and so overtakes the large ones of a copy. The kernel allows
 that, because it never has two requests in flight whose order matters.
 
-That time is 0.1 s after a flush, the bound is at least 1 MiB, and a small write has up to 128 KiB.
+The bound is at least 1 MiB, however slow the link is.
 """
 
 import contextlib

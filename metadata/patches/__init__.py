@@ -29,7 +29,21 @@ Failure cases:
   weekly check of the digests deletes the patches that were left behind.
 - The disk is full. Deleting a patched node writes only deletion markers.
 
-`tests/bench/tree_patches.py` measures the costs, which patches reduce only within these limits:
+`tests/bench/tree_patches.py` measures the costs. A quarter of the pages of a synthetic file have
+been overwritten, and 120 checkpoints follow, whose trees are all retained. The table has the bytes
+for each overwritten page of 8 KiB in one replica, including new bases, as whole nodes / as patches.
+
+    Workload                                         Written         On disk
+    100 pages for each GiB in a checkpoint           12,765 / 799    3,989 / 622
+    The same with `--nodes 5`                        12,845 / 963    4,023 / 757
+    The same with `--nodes 20`                       12,402 / 1,573  3,933 / 1,392
+    The same in many files (`--mib 1 --files 512`)   14,826 / 1,184  4,942 / 938
+    1,024 pages for each GiB                         5,269 / 377     1,315 / 306
+
+The last row has `--mib 64 --pages 64 --checkpoints 60`. A new store that receives the same nodes in
+random order, as after the loss of a disk, has 0.9 to 1.04 times the size.
+
+Patches reduce the costs only within these limits:
 
 - The network traffic and the CPU time of a checkpoint, of garbage collection and of the sums follow
   the number of changed nodes. For each page, they grow with the file until every page of a

@@ -8,10 +8,10 @@ and longer. Otherwise its trials become rare. Every turn moves data, so it never
 The counters advance by whole chunks, and programs stall now and then. One turn or pause therefore
 proves little, and the backup compares the sums of the recent ones.
 
-A turn has at least 1 s and 4 MiB. If a trial pause makes the programs a fifth faster, and they take
-over half of the backup's rate, the pause doubles until it is four times as long as the turn, or 2
-minutes. With half that gain, the pause shrinks to the length of a turn. With less, the backup soon
-stops pausing, and tries again after 4 to 64 turns.
+If a trial pause makes the programs a fifth faster, and they take over half of the backup's rate,
+the pause doubles until it is four times as long as the turn, or 2 minutes. With half that gain, the
+pause shrinks to the length of a turn. With less, the backup soon stops pausing, and tries again
+after 4 to 64 turns.
 """
 
 from collections.abc import Callable

@@ -8,8 +8,7 @@ A probe that advances in the queue of a disk counts as answered.
 A write fails here only if an outage has lasted for `LIMIT`, and its call has waited that long too.
 A call that begins after an outage thus never gets the error of that outage. In an outage, either no
 quorum answers the probes, or servers answer but take no data, which only a failed transfer proves.
-
-In that case, `LIMIT` counts from the time at which the bytes of that transfer stopped moving.
+`LIMIT` then counts from the time at which the bytes of that transfer stopped moving.
 """
 
 from collections.abc import Awaitable, Callable, Collection

@@ -7,9 +7,7 @@ A watch is the session's heartbeat, but its reply can have megabytes of entries.
 sends `vol.held` as well, which the leader counts as contact and confirms with a majority. That
 reply brings no recalls, so it neither renews a lease nor makes the view fresh.
 
-The deadline moves in the same way while a lost session is reopened. Replicas whose disks hang still
-confirm requests until the leader steps down, and the 30 s can then count from that time: in the
-simulator, a commit of 60 kB at 200 kbit/s fails after 50 s.
+The deadline moves in the same way while a lost session is reopened.
 
 The limits for opening a volume, and for updating the kernel's caches after a lock, pause while slow
 requests of the process move. The timeout of a key-value write starts again after a slow read of the

@@ -1,10 +1,8 @@
 """The time that packets spend in the queues of a full link, which no timeout should count.
 
 A modem can hold seconds of data. The connection that fills its queue measures the delay first, so
-all connections to a host share their measurements.
-
-If deep queues raise the round trip to a host above 0.2 s, the timeouts for requests and new
-connections grow by twice that round trip, at most by 10 s for each exchange.
+all connections to a host share their measurements. The timeouts for requests and new connections
+grow by twice a noticeable round trip.
 """
 
 from math import inf

@@ -26,8 +26,6 @@ the program, as EINTR.
 
 A reader takes its pages before it checks the size. The invariant does not cover one that a
 preemptible kernel suspends between the two for the whole of a resize.
-
-To reach a file, the helper needs a path, a descriptor in /proc, or CAP_DAC_READ_SEARCH.
 """
 
 import errno

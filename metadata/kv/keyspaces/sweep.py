@@ -8,8 +8,7 @@ The *ledger* (`ledger.py`) keeps the size of each keyspace in memory. A sweep ta
 the store and a copy of the ledger's numbers at the same moment, between two batches of the writer.
 It then adds only their difference to the ledger, so that writes during the sweep stay counted.
 
-The nodes sweep about every 30 s, and strict keyspaces every 5 minutes. While a quota is half used,
-they do so within seconds. Large keyspaces are swept less often.
+The expired values of strict keyspaces are removed separately, about every 5 minutes.
 """
 
 import math

@@ -10,9 +10,6 @@ A starved node can look healthy once it has no work. If all machines are overloa
 would then move in a circle. A *probation* therefore follows, in which the node takes no volume from
 a working leader, and which doubles with each relapse. The node keeps the volumes that it still has.
 Otherwise the first node to end its probation would collect the volumes of all others.
-
-A node counts as starved when three of its last five one-second timers were 0.1 s late, although it
-used under a fifth of a core. The probation lasts from a minute up to an hour.
 """
 
 from collections import deque

@@ -18,10 +18,9 @@ These rules keep shared data shared:
 
 - A pass skips windows that were copied with `copy_file_range` and still share their overwritten
   pages.
-- A writer copies at most eight times the bytes that it has itself overwritten. This does not apply
-  to exclusive mounts and mounts of encrypted volumes, unless the volume is a clone whose source or
-  sibling still exists. A user who is restricted to some volumes cannot check that, and keeps the
-  limit for every clone.
+- The mounts that take the cluster's place are exclusive mounts and mounts of encrypted volumes. On
+  a clone, they need credit while its source or a sibling exists. A user who is restricted to some
+  volumes cannot check that, and needs credit for every clone.
 - The cluster leaves clones and their source to their writers, because each would get its own copy.
 """
 

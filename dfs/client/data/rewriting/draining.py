@@ -6,15 +6,14 @@ cleaning (`cleaning.py`).
 
 These are the thresholds:
 
-- Above 1 MiB, a writer moves its inline data into chunks, beginning with the files that have most.
+- Above 1 MiB, a writer moves its inline data into chunks.
 - Above 8 MiB, it stores further writes in chunks at once.
 - When its session ends, it spends up to 3 s on the rest, unless that is less than 32 KiB.
 - If a volume has more than 4 MiB, cleaning moves all of it. This covers killed and short-lived
   writers, older releases and existing volumes.
 
-A new chunk holds data of only one file. Short overwrites that are spread over thousands of files
-therefore become very small chunks, as do short appends by one writer to more than 32,768 files in
-turn.
+Short overwrites that are spread over thousands of files become very small chunks, as do short
+appends by one writer to more than 32,768 files in turn.
 """
 
 import logging

@@ -18,8 +18,7 @@ not share a chunk, because a surviving file would keep the data of a purged one
 bytes, which `dfs.client.data.rewriting.draining` moves later. A recall or a deletion thus never
 depends on chunkservers.
 
-For staged files, the last successful upload must be at most 2 s old, and an upload of 4 s counts as
-slow. Up to 2.5 MiB of them then stay inline, as they may after a crash or a lost lease.
+Up to 2.5 MiB of staged files stay inline after a failed or slow upload, a crash or a lost lease.
 """
 
 import logging

@@ -4,7 +4,7 @@ An `fsync` and a recall wait for all of them, and the leader revokes a lease who
 A program can queue minutes of work before the first commit shows the link's rate. Like a window of
 TCP, the limit therefore starts small, doubles with each full batch, and starts anew after a pause.
 
-The limit starts at 24 KiB, and that pause is 10 s. It applies only to a holder on another machine.
+The limit applies only to a holder on another machine.
 """
 
 from math import inf

@@ -7,8 +7,7 @@ the reintegration if the session is lost.
 
 Retained chunks count towards the memory allowance of writes (`dfs.client.data.writing.writeback`).
 
-Above 32 MiB, the next commit of chunks waits for the journal. A renewal may use the reserve of full
-disks.
+A renewal may use the reserve of full disks.
 """
 
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 A recall arrives after all earlier entries, and a fast writer can make minutes of those for a slow
 link. The writer would wait until the leader ends the lagging session. That session therefore
 returns its leases without a recall, shortly before they would expire.
-
-A session counts as lagging when it is 8 s behind the journal.
 """
 
 from dfs.client.session.requests.sending_reports import SendingReporter

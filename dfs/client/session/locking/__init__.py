@@ -8,5 +8,6 @@ A lock takes this path:
    caches.
 3. Before an unlock, the client commits its buffered writes, so the next owner sees them.
 
-After a failover, the new leader collects the locks from all sessions before it grants any.
+The lock table exists only in memory. After a failover, the new leader collects the locks from all
+sessions before it grants any.
 """

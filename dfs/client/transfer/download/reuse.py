@@ -7,10 +7,6 @@ Chunks have no rolling checksums. To follow an insertion or a deletion, the read
 of a missing stretch as a *sample*, and searches the local files for it. A hit only suggests where
 the neighbouring blocks are, and each of them is verified like any other.
 
-The search needs 192 KiB of moved data in a row. It covers 4 MiB around the last match, and at
-intervals 16 times the length that has had no match. After 32 MiB without a match, the client reads
-ahead, and may fetch some equal data behind the difference.
-
 A block of 64 KiB is compared with its digest in the chunk's header, which the client verifies
 against the chunk's ID. The rest of a partly overwritten block is compared with a digest on which
 two chunkservers agree (`chunk.digest`). Here the servers verify their replicas against the chunk's

@@ -1,8 +1,4 @@
-"""Syncs the small files of a download together, because each sync flushes the disk's cache.
-
-On ext4, XFS, Btrfs and F2FS, up to 64 files of at most 1 MiB share one `syncfs`, unless the writes
-of other programs make it slow.
-"""
+"""Syncs the small files of a download together, because each sync flushes the disk's cache."""
 
 import logging
 import os
