@@ -111,7 +111,7 @@ class AuditLog:
         self.write(who, source, {"refused": method})
 
     def close(self) -> None:
-        """COMPAT(0.6): do nothing, because the file is open only while a line is written."""
+        """COMPAT(0.6): do nothing, because a regular file is open only while a line is written."""
 
     def write(self, who: str, source: str, what: AuditFields) -> None:
         """Append a line with the fields `what`."""

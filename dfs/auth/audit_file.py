@@ -1,5 +1,6 @@
 """The file of an audit log, which an operator may rotate at any time."""
 
+import io
 import logging
 import os
 import stat
@@ -22,22 +23,29 @@ class AuditFile:
         self._path = path
         self._lost = 0  # lines since the file last took one
         self._cause = ""
-        descriptor = self._open()
-        if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
-            os.close(descriptor)  # A pipe stays open, or its reader would see the end of the file.
+        self._pipe: int | None = None
+        with self._open() as file:
+            if stat.S_ISFIFO(os.fstat(file.fileno()).st_mode):
+                # A pipe stays open, or its reader would see the end of the file. This program must
+                # not count as a reader, or other writers would block after the real one has died.
+                self._pipe = os.open(path, os.O_WRONLY | os.O_NONBLOCK)
 
-    def _open(self) -> int:
-        # A pipe whose reader has died must not stop the program.
-        return os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
+    def _open(self) -> io.FileIO:
+        return io.FileIO(os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600), "r+")
+
+    def _write(self, data: bytes) -> None:
+        if self._pipe is not None:
+            write_all(partial(os.write, self._pipe), data)
+            return
+        with self._open() as file:
+            size = os.fstat(file.fileno()).st_size
+            is_torn = size and os.pread(file.fileno(), 1, size - 1) != b"\n"
+            write_all(partial(os.write, file.fileno()), b"\n" + data if is_torn else data)
 
     def append(self, line: str) -> None:
         """Add a line to the file that has the path now."""
         try:
-            with os.fdopen(self._open(), "r+b", buffering=0) as file:
-                size = os.fstat(file.fileno()).st_size
-                is_torn = size and os.pread(file.fileno(), 1, size - 1) != b"\n"
-                data = (b"\n" if is_torn else b"") + line.encode() + b"\n"
-                write_all(partial(os.write, file.fileno()), data)
+            self._write(line.encode() + b"\n")
         except OSError as e:
             self._lost += 1
             self._cause = str(e.strerror)

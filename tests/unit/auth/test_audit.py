@@ -128,8 +128,11 @@ def test_a_pipe_gets_each_line_and_no_end_of_file(tmp_path):
         file.append("first")
         assert reader.read(100) == b"first\n"
         assert reader.read(100) is None  # The end of the file would be b"".
-    for _ in range(100):  # A pipe without a reader fills up, and must not block.
-        file.append("x" * 1000)
+        for _ in range(100):  # A reader that falls behind must not block the program.
+            file.append("x" * 1000)
+        assert "temporarily unavailable" in file.problem()
+    file.append("last")
+    assert "Broken pipe" in file.problem()
 
 
 def test_a_rotated_log_is_private_too(log, tmp_path):
