@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from dfs.auth.grants import Grants
+from dfs.client.backup.sending import StreamSender
 from dfs.client.backup.source import source
 from dfs.client.check.clients import evict_client, list_clients
 from dfs.client.history.browsing import BrowsingFileSystem
@@ -161,6 +162,10 @@ async def test_a_send_is_listed_and_stops_when_its_administrator_is_demoted(scen
         assert [each.program for each in await listed(scene)] == ["send"]
         boss.rpc.grants = Grants(b"k", user="boss")
         await trio.sleep(SOON)
+        sink = mock.AsyncMock()
         with pytest.raises(FsError, match="no grant"):
-            await found.there.read(lambda txn: None)
+            await StreamSender(found.there, mock.AsyncMock(), sink, alive=found.renew).run(
+                found.head
+            )
+        assert sink.write.await_count <= 1  # the stream's head
         boss.rpc.grants = None

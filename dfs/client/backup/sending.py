@@ -175,6 +175,7 @@ class StreamSender:
         full = False  # the part: whatever comes next is in another one
         while piece := first or await anext(ahead, None):
             first = None
+            await self._there.refresh()  # Chunks and cached tree nodes need no grant.
             if isinstance(piece, _PagedAhead) and not self.is_paged:
                 self.is_paged = full = True  # Only a new part can have another version.
             if isinstance(piece, SkippedKeys):
