@@ -463,22 +463,25 @@ class Link:
         channel.abort()
 
     def recall_undelivered(self) -> None:
-        """Discard the bytes that wait in the kernel now, unless the peer acknowledges them soon.
+        """Discard the bytes that wait in the kernel now, if the peer stops acknowledging them.
 
         The other requests of the connection then fail as interrupted.
         """
         channel = self._channel
         if channel is None:
             return
-        state = read_tcp_state(channel.sock)
-        if waiting := unacknowledged_bytes(channel.sock):
-            due = self._now() + _DELAYED_ACK + 3 * state.round_trip_us / 1e6
-            end = state.bytes_acknowledged + waiting
-            self._timers.at(due, self._reset_unless_acknowledged, channel, end)
+        end = read_tcp_state(channel.sock).bytes_acknowledged + unacknowledged_bytes(channel.sock)
+        self._reset_if_stalled(channel, end, -1)
 
-    def _reset_unless_acknowledged(self, channel: Channel, end: int) -> None:
-        if channel is self._channel and read_tcp_state(channel.sock).bytes_acknowledged < end:
+    def _reset_if_stalled(self, channel: Channel, end: int, acknowledged_before: int) -> None:
+        if channel is not self._channel:
+            return
+        state = read_tcp_state(channel.sock)
+        if state.bytes_acknowledged == acknowledged_before:
             self._replace()
+        elif state.bytes_acknowledged < end:
+            due = self._now() + _DELAYED_ACK + 3 * state.round_trip_us / 1e6
+            self._timers.at(due, self._reset_if_stalled, channel, end, state.bytes_acknowledged)
 
     def _fail(self, pending: PendingRequest, error: DfsError) -> None:
         if pending.timer is not None:

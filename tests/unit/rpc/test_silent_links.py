@@ -1,6 +1,7 @@
 """A request that waits in the kernel during a network partition can be taken back."""
 
 import ctypes
+import itertools
 import socket
 import struct
 from functools import partial
@@ -9,6 +10,7 @@ import pytest
 import trio
 
 from dfs.errors import Unreachable
+from dfs.rpc import client as rpc_client
 from dfs.rpc import server as rpc_server
 from tests.unit.rpc.support import serving
 
@@ -55,4 +57,22 @@ async def test_a_connection_that_delivers_its_bytes_is_kept():
                 await trio.lowlevel.checkpoint()
                 endpoint.recall_undelivered()
             await trio.sleep(0.15)
+        assert endpoint.statistics()["connects"] == 1
+
+
+async def test_a_slow_connection_is_kept_while_its_bytes_move(monkeypatch):
+    read_state = rpc_client.read_tcp_state
+    acknowledged = itertools.count()
+
+    def trickle(sock):
+        return read_state(sock)._replace(bytes_acknowledged=next(acknowledged))
+
+    async with serving(None) as (_, address, client, _):
+        endpoint = await client(None)
+        await endpoint.call(address, "ping", (), timeout=5)
+        monkeypatch.setattr(rpc_client, "read_tcp_state", trickle)
+        monkeypatch.setattr(rpc_client, "unacknowledged_bytes", lambda _: 1000)
+        endpoint.recall_undelivered()
+        await trio.sleep(0.4)
+        await endpoint.call(address, "ping", (), timeout=5)
         assert endpoint.statistics()["connects"] == 1
