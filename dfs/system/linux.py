@@ -24,6 +24,7 @@ _FSPICK_EMPTY_PATH, _FSCONFIG_CMD_RECONFIGURE = 8, 7
 _AT_FDCWD, _AT_STATX_DONT_SYNC = -100, 0x4000  # <linux/fcntl.h>
 _OPEN_TREE, _OPEN_TREE_CLONE, _AT_EMPTY_PATH = 428, 1, 0x1000
 _STATX_SIZE, _STATX_DEVICE_OFFSET = 256, 136  # <linux/stat.h>
+_PUNCH_HOLE = 1 | 2  # FALLOC_FL_KEEP_SIZE and FALLOC_FL_PUNCH_HOLE
 _IN_UNMOUNT = 0x2000  # <linux/inotify.h>
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -149,6 +150,11 @@ def watch_unmount(file: int) -> int:
         os.close(events)
         raise
     return events
+
+
+def punch_hole(file: int, offset: int, length: int) -> None:
+    """Free a range of a file, which then reads as zeros; raises `OSError`."""
+    _checked(_libc.fallocate(file, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(length)))
 
 
 def copy_file(source: int, target: int) -> None:

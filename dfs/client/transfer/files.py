@@ -410,13 +410,17 @@ class FileSync:
                 " its owner narrow its permissions, or choose another target",
                 errno.EPERM,
             )
-        async with contextlib.AsyncExitStack() as stack:
-            content = await self._open(stack, original)
+
+        async def shut_readers_out() -> None:
             if is_too_open:
                 private = state._replace(mode=stat.S_IRUSR | stat.S_IWUSR, xattrs={})
-                await attributes.apply(original, present, private)
+                # With the original's mtime, the old content could pass for a finished copy.
+                await attributes.apply(present, present, private)
+
+        async with contextlib.AsyncExitStack() as stack:
+            content = await self._open(stack, original)
             async with contextlib.aclosing(self._pieces(original, content, reached)) as pieces:
-                size = await local.overwrite(present, pieces)
+                size = await local.overwrite(present, pieces, shut_readers_out)
         self._forget_replaced(place.slot)
         self._job.totals.bytes_fetched += size
         copy = await local.refresh(present)

@@ -16,8 +16,8 @@ from dfs.base.codec import Buffer
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
+from dfs.client.transfer import in_place
 from dfs.client.transfer.download.partial_files import PartialFile, make_durable, partial_file
-from dfs.client.transfer.in_place import copy_over
 from dfs.client.transfer.preserve import keeps_xattr
 from dfs.client.transfer.staging import staged_locally
 from dfs.client.transfer.tree import (
@@ -192,10 +192,16 @@ class LocalTree:
         is_foreign = directory.owner.uid != os.geteuid()  # `_changing` unlocks an own one.
         return is_foreign and not os.access(reachable(directory.path), os.W_OK, effective_ids=True)
 
-    async def overwrite(self, file: TreeEntry, pieces: AsyncIterator[tuple[int, Buffer]]) -> int:
+    async def overwrite(
+        self,
+        file: TreeEntry,
+        pieces: AsyncIterator[tuple[int, Buffer]],
+        prepare: Callable[[], Awaitable[None]],
+    ) -> int:
         """Replace the content of a file in place, and return its size.
 
         The file keeps its content until all pieces are in a temporary file, and have room in it.
+        `prepare` runs then, before the first byte changes.
         """
         with (
             _opened(file.path, os.O_WRONLY | os.O_NONBLOCK) as descriptor,
@@ -217,7 +223,10 @@ class LocalTree:
                     ) from e
                 size = offset + len(data)
             os.ftruncate(spool.fileno(), size)
-            await trio.to_thread.run_sync(copy_over, spool.fileno(), descriptor)
+            with trio.CancelScope(shield=True):  # An interruption would leave neither version.
+                await trio.to_thread.run_sync(in_place.reserve, spool.fileno(), descriptor)
+                await prepare()
+                await trio.to_thread.run_sync(in_place.copy_over, spool.fileno(), descriptor)
             await make_durable(descriptor)
         return size
 

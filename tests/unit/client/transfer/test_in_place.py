@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from dfs.client.transfer.in_place import copy_over
+from dfs.client.transfer.in_place import copy_over, reserve
 
 BLOCK = 64 << 10
 
@@ -22,6 +22,7 @@ def sparse_file(path, random):
 
 def copy(source, target):
     with source.open("rb") as read, open(os.open(target, os.O_WRONLY), "wb") as written:
+        reserve(read.fileno(), written.fileno())
         copy_over(read.fileno(), written.fileno())
 
 
@@ -36,13 +37,18 @@ def test_holes_replace_data_and_need_no_room(tmp_path, seed):
 
 
 def test_a_target_whose_holes_cannot_be_filled_stays_unchanged(tmp_path, monkeypatch):
-    def lack_room(*_):
+    allocate = os.posix_fallocate
+
+    def lack_room(file, offset, length):
+        allocate(file, offset, length // 2)  # ext4 keeps what it has allocated before it fails.
         raise OSError(errno.ENOSPC, "No space left on device")
 
     (source := tmp_path / "source").write_bytes(b"x" * BLOCK)
     (target := tmp_path / "target").write_bytes(b"old")
     os.truncate(target, BLOCK)
+    blocks = target.stat().st_blocks
     monkeypatch.setattr(os, "posix_fallocate", lack_room)
     with pytest.raises(OSError, match="No space"):
         copy(source, target)
+    assert target.stat().st_blocks == blocks
     assert target.read_bytes() == b"old".ljust(BLOCK, b"\0")

@@ -500,11 +500,11 @@ async def test_a_forced_download_overwrites_a_mounted_file_and_keeps_it_private(
         async with filesystem(new_leader()) as fs:
             await write_path(fs, b"/f", b"new")
             await fs.setattr((await resolve(fs, b"/f")).ino, mode=0o600)
-            before = behind.read_bytes()
+            before = behind.read_bytes(), behind.stat().st_mode, behind.stat().st_mtime_ns
             options = {"existing": "replace", "preserve": False, "lenient": True}
             with mock.patch.object(fs, "read", side_effect=FsError("no quorum", errno.EIO)):
                 await sync(fs, b"/f", target, errors=[("v:/f", errno.EIO)], **options)
-            assert behind.read_bytes() == before
+            assert (behind.read_bytes(), behind.stat().st_mode, behind.stat().st_mtime_ns) == before
             await sync(fs, b"/f", target, **options)
         assert (behind.read_bytes(), stat.S_IMODE(behind.stat().st_mode)) == (b"new", 0o600)
     finally:
