@@ -7,12 +7,12 @@ import sys
 import time
 import venv
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from dfs.admin.local import ClusterDir
 from dfs.admin.mounting import mounts, unmount
-from dfs.admin.mounting.installations import hand_over
 from dfs.errors import ConfigError, DfsError
 from dfs.system.vfs.mountinfo import MountEntry as Mounted
 
@@ -178,5 +178,8 @@ def test_a_failed_upgrade_leaves_the_supervisor_with_its_own_installation(tmp_pa
             mounts.upgrade_mount(tmp_path)
         assert (packages / "dfs_upgrade_hook.pth").exists()
         assert environment_of_a_new_child() == str(tmp_path / "old")
-        hand_over(supervisor.pid)
+        # After Ctrl-C, the supervisor still starts the new process.
+        monkeypatch.setattr(mounts, "_wait_for_successor", mock.Mock(side_effect=KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            mounts.upgrade_mount(tmp_path)
         assert environment_of_a_new_child() == sys.prefix
