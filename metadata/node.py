@@ -18,6 +18,7 @@ from dfs.base.disk_limits import DiskLevel, DiskLimits, DiskWatch
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import credential_rollout
+from dfs.daemon.client_releases import refuse_if_clients_break
 from dfs.daemon.disk_pressure import add_pressure
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
@@ -72,7 +73,6 @@ from dfs.metadata.user_history import UserHistoryService
 from dfs.rpc import calls
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
-from dfs.rpc.client_releases import refuse_if_clients_break
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.system.git_commit import COMMIT

@@ -47,7 +47,7 @@ from dfs.daemon.datadir import (
     format_directory,
     read_map,
 )
-from dfs.daemon.new_addresses import NEW_ADDRESSES, read_changes
+from dfs.daemon.links.new_addresses import NEW_ADDRESSES, read_changes
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError
 from dfs.mounts.upload_note import is_uploading

@@ -25,7 +25,7 @@ from dfs.cluster.address import is_nowhere
 from dfs.cluster.availability import Availability
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.node import Table
-from dfs.daemon.new_addresses import read_changes
+from dfs.daemon.links.new_addresses import read_changes
 from dfs.env import Priority, Rpc
 from dfs.errors import (
     Busy,

@@ -35,7 +35,7 @@ from dfs.client.diagnosis import reason
 from dfs.cluster.disks import disks_of, owner_of
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import AMNESIA
-from dfs.daemon.new_addresses import with_changes
+from dfs.daemon.links.new_addresses import with_changes
 from dfs.env import Rpc
 from dfs.errors import LOST_DISK, MUST_NOT_VOTE, ConfigError, DfsError, Unreachable
 from dfs.mounts.local_waits import move_on_at_expiry, until_deadline

@@ -13,11 +13,11 @@ from dfs.client.registry import VolumeInfo
 from dfs.client.volumes.links import VolumeLinks
 from dfs.cluster.formats import NEWEST
 from dfs.cluster.map import ClusterMap
+from dfs.daemon.client_releases import ConnectedProgram, connected_programs, describe_programs
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import DfsError, VolumeNotFound
 from dfs.geo.peer_connection import connect_to_peer
 from dfs.geo.settings import load_credential
-from dfs.rpc.client_releases import ConnectedProgram, connected_programs, describe_programs
 from dfs.version import VERSION, is_earlier
 
 CLIENT_NAME = "dfs cluster upgrade"

@@ -34,7 +34,7 @@ from dfs.cluster.address import is_address, is_local
 from dfs.cluster.disks import misplacement
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
-from dfs.daemon import new_addresses, trends
+from dfs.daemon import trends
 from dfs.daemon.arguments import metrics_address, parse_arguments, service_options
 from dfs.daemon.datadir import (
     MARKER,
@@ -47,6 +47,7 @@ from dfs.daemon.datadir import (
 from dfs.daemon.disk_watchdog import DiskWatchdog
 from dfs.daemon.health import Health, read_exit_reason, save_exit_reason
 from dfs.daemon.job_pool import WorkerProcesses
+from dfs.daemon.links import new_addresses
 from dfs.daemon.links.sampler import sample_links
 from dfs.daemon.log_level_handler import set_log_level
 from dfs.daemon.metrics import (

@@ -19,7 +19,7 @@ T = TypeVar("T")
 POLL = 0.05  # seconds between two looks at the client of a slow change
 
 
-class WatchedChange:
+class AwaitedChange:
     """One request that changes keys."""
 
     def __init__(self, connection: KvConnection, rpc: Rpc) -> None:

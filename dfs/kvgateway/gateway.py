@@ -13,7 +13,7 @@ from dfs.base.formatting import printable
 from dfs.client.keys.store import KeyStore
 from dfs.errors import leaves
 from dfs.kvgateway.auth import BasicAuthenticator, refuse_cross_site
-from dfs.kvgateway.departures import WatchedChange
+from dfs.kvgateway.departures import AwaitedChange
 from dfs.kvgateway.errors import as_http_error
 from dfs.kvgateway.http import KvConnection, KvConnectionTable
 from dfs.kvgateway.memory import SMALL_RESPONSE, BodyMemory
@@ -94,7 +94,7 @@ class KvGateway:
             route.check(request := KvRequest.parse(http.target, headers))
             length = int(headers.get("content-length", 0))  # h11 has validated it
 
-            change = WatchedChange(connection, self._rpc) if route.writes else None
+            change = AwaitedChange(connection, self._rpc) if route.writes else None
 
             async def read_body() -> bytes:
                 """Each operation calls this just before its request to the cluster."""

@@ -12,7 +12,10 @@ CANDIDATE = re.compile(r"\.read\w*\(|\binput\(|\.load\(|\.prompt\(|check_output\
 # The number of unbounded reads in each module, by the reason why they need no limit.
 FROM_THE_SYSTEM = {  # the kernel, the installation and Kubernetes
     "dfs/admin/machine.py": 2,
+    "dfs/admin/mounting/installations.py": 1,
+    "dfs/admin/mounting/upgrade_hook.py": 2,
     "dfs/admin/shutdown.py": 1,
+    "dfs/block/device_queue.py": 1,
     "dfs/block/upper.py": 1,
     "dfs/csi/binds.py": 1,
     "dfs/daemon/resources.py": 1,
@@ -23,6 +26,7 @@ FROM_THE_SYSTEM = {  # the kernel, the installation and Kubernetes
     "dfs/system/cgroup.py": 12,
     "dfs/system/git_commit.py": 1,
     "dfs/system/memory/oom.py": 3,
+    "dfs/system/network/listen_options.py": 1,
     "dfs/system/progress.py": 4,
     "dfs/system/scheduling/cpu_load.py": 1,
     "dfs/system/vfs/kernel_locks.py": 1,

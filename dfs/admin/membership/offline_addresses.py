@@ -1,4 +1,4 @@
-"""Gives a node new addresses while the cluster is down. See `dfs.daemon.new_addresses`."""
+"""Gives a node new addresses while the cluster is down. See `dfs.daemon.links.new_addresses`."""
 
 import fcntl
 from pathlib import Path
@@ -8,7 +8,7 @@ from dfs.admin.nodes import endpoint
 from dfs.client.diagnosis import ping_all
 from dfs.cluster.changes.edits import SetAddress, apply_edits
 from dfs.cluster.map import ROLES, ClusterMap
-from dfs.daemon.new_addresses import with_changes, write_changes
+from dfs.daemon.links.new_addresses import with_changes, write_changes
 from dfs.errors import ConfigError, Forbidden
 
 

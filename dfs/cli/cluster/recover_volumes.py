@@ -24,7 +24,7 @@ from dfs.client.history.restore_points import reference
 from dfs.client.registry import CREATED, Registry, open_registry
 from dfs.client.states import State
 from dfs.cluster.map import CHUNK
-from dfs.daemon.new_addresses import read_changes
+from dfs.daemon.links.new_addresses import read_changes
 from dfs.errors import DfsError
 from dfs.volume.parameters import KEYSPACE
 

@@ -1,1 +1,1 @@
-"""What a daemon measures about the network between its machine and the other nodes."""
+"""What a daemon knows and measures about the network between its machine and the other nodes."""

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from dfs.cluster.formats import NEWEST
+from dfs.daemon.client_releases import describe_programs, programs_among
 from dfs.monitor.observation import ClusterObservation, Finding
-from dfs.rpc.client_releases import describe_programs, programs_among
 from dfs.wire.methods.node_rpc import ClientRelease
 
 
