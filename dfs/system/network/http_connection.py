@@ -135,10 +135,11 @@ class HttpConnection:
         """
         while self.tcp is not None and not self.is_waiting(deadline):
             peer = peer_state(self.tcp)
-            may_read = self._probed_at > -inf or peer.silence < HALF_CLOSE_TIME
-            if not (peer.is_open or (peer.has_finished and may_read)):
+            if not (peer.is_open or peer.has_finished):
                 raise ClientGone("the client has left before its change was made")
-            if peer.silence > deadline or self._sent_early == len(_PROBES):
+            # A proxy passes a client's departure on as a late half-close, and takes any probe.
+            is_late = self._probed_at == -inf and peer.silence >= HALF_CLOSE_TIME
+            if is_late or peer.silence > deadline or self._sent_early == len(_PROBES):
                 waited = f"{min(peer.silence, deadline):.0f} s"
                 reason = f"The gateway could not begin the change within {waited}: try again."
                 raise self._refusal(408, reason, in_body=True)

@@ -66,7 +66,7 @@ async def test_a_client_that_has_left_is_noticed_without_a_read(ends, how, monke
     else:
         client.close()
     await wait_for_hang_up(connection)
-    with pytest.raises(ClientGone):
+    with pytest.raises(BadHttpRequest if how == "late half-close" else ClientGone):
         await connection.require_waiting()
 
 
