@@ -26,7 +26,7 @@ from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.files.put_get import GetTransfer, PutTransfer
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.paths import make_directories, read_path, resolve, write_path
-from dfs.client.transfer.download import reuse, sync_batches
+from dfs.client.transfer.download import reuse, sync_batches, turns
 from dfs.client.transfer.download.partial_files import partial_paths
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree
@@ -218,6 +218,30 @@ async def test_a_file_that_is_too_large_leaves_nothing_and_starves_no_other(monk
         monkeypatch.setattr(LocalTree, "free_bytes", free_bytes)
         await source.get(b"/d", errors=1)
     assert sorted(os.listdir("d")) == [*"1234"]
+
+
+async def test_a_full_disk_loses_the_partial_files_that_no_download_writes(monkeypatch):
+    abandoned, busy = (Path(f".dfs-get-{digit * 16}") for digit in "01")
+    abandoned.touch(0o600)
+    busy.touch(0o600)
+
+    def write(*arguments, write=os.pwrite):
+        if abandoned.exists():
+            raise OSError(errno.ENOSPC, "full")
+        return write(*arguments)
+
+    async with stored(NOISE) as source:
+        monkeypatch.setattr(os, "pwrite", write)
+        with busy.open("wb") as writer:
+            fcntl.flock(writer, fcntl.LOCK_EX)
+            await source.get()
+    assert sorted(os.listdir()) == [busy.name, TARGET.name]
+
+
+@pytest.mark.parametrize(("limit", "workers"), [(64, 8), (130, 18), (1024, 72)])
+def test_the_files_of_a_batch_fit_into_the_limit_of_descriptors(monkeypatch, limit, workers):
+    monkeypatch.setattr(turns.resource, "getrlimit", lambda _: (limit, limit))
+    assert turns.download_workers() == workers
 
 
 async def test_sync_first_removes_the_partial_files_that_nobody_needs():

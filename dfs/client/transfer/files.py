@@ -135,6 +135,7 @@ class FileSync:
             if e.errno not in NO_SPACE:
                 raise
             async with self._downloads.alone():
+                local.make_room(place.slot.directory)
                 if original.size > local.free_bytes(place.slot.directory):
                     raise
                 await self._sync_newest(original, place, reached)

@@ -17,7 +17,12 @@ from dfs.client.posix import acl
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer import in_place
-from dfs.client.transfer.download.partial_files import PartialFile, make_durable, partial_file
+from dfs.client.transfer.download.partial_files import (
+    PartialFile,
+    make_durable,
+    partial_file,
+    remove_leftovers,
+)
 from dfs.client.transfer.preserve import keeps_xattr
 from dfs.client.transfer.staging import staged_locally
 from dfs.client.transfer.tree import (
@@ -54,6 +59,7 @@ class LocalTree:
         self._spellings = {os.path.realpath(path): path.rstrip(b"/") for path in operands}
         self._tops = [os.path.join(os.path.realpath(top), b"")]
         self._new_links = ScratchSet[bytes](Scratch())  # the symbolic links made here
+        self._swept = b""  # the last directory of `make_room`
         mounted = mounts()
         self._mount_points = {os.fsencode(mount.point) for mount in mounted}
         self._mounts = {  # the names of volumes by device number
@@ -95,6 +101,15 @@ class LocalTree:
                 return True
             above = reachable(os.path.realpath(step))
         return False
+
+    def make_room(self, directory: TreeEntry) -> None:
+        """Remove the partial files that downloads have left in a directory."""
+        if directory.path != self._swept:  # On a full disk, each of its files comes here.
+            self._swept = directory.path
+            try:
+                remove_leftovers(reachable(directory.path))
+            except OSError as e:
+                log.debug("the partial files in %r stay: %s", directory.path, e)
 
     def free_bytes(self, directory: TreeEntry) -> int:
         """Return the free space of a directory's file system, including root's reserve."""

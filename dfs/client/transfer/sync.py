@@ -24,7 +24,7 @@ from dfs.client.transfer.attributes import AttributeSync, Surroundings
 from dfs.client.transfer.deletion import ExtraEntry, ExtraRemover
 from dfs.client.transfer.directories import DirectorySync
 from dfs.client.transfer.download.partial_files import partial_paths, unused
-from dfs.client.transfer.download.turns import DOWNLOAD_WORKERS
+from dfs.client.transfer.download.turns import download_workers
 from dfs.client.transfer.files import FileSync, download_target
 from dfs.client.transfer.job import SourceError, SyncJob
 from dfs.client.transfer.local import LocalTree, reachable
@@ -209,7 +209,7 @@ class TreeSync:
 
     def _worker_count(self) -> int:
         if download_target(self._job) is not None:
-            return DOWNLOAD_WORKERS
+            return download_workers()
         return LOCAL_WORKERS if isinstance(self._job.target, LocalTree) else WORKERS
 
     async def _walk(

@@ -97,6 +97,16 @@ def unused(path: bytes) -> Iterator[bool]:
         yield is_unused
 
 
+def remove_leftovers(directory: bytes) -> None:
+    """Remove this user's partial files that no download is writing."""
+    with os.scandir(directory) as entries:
+        paths = [entry.path for entry in entries if PARTIAL_NAME.fullmatch(entry.name)]
+    for path in paths:
+        with unused(path) as is_unused, contextlib.suppress(FileNotFoundError):
+            if is_unused and _is_private(os.lstat(path)):
+                os.unlink(path)
+
+
 async def make_durable(descriptor: int, *, is_synced: bool = False) -> None:
     """Sync a complete file, so that no power failure leaves a part of it under its final name.
 

@@ -13,7 +13,8 @@ from dfs.system.vfs.mountinfo import mounts
 
 log = logging.getLogger(__name__)
 
-MAX_FILES = 64  # of a batch; each holds up to three descriptors
+MAX_FILES = 64  # of a batch
+DESCRIPTORS_PER_FILE = 3  # at most
 MIN_FILES = 4  # for a syncfs(2), which also waits for the data of other programs
 MAX_SIZE = 1 << 20  # bytes above which a flush costs less than the file's data
 PAUSE = 0.02  # seconds without a further file after which a batch is synced

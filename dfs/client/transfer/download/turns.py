@@ -5,15 +5,23 @@ make the others fail.
 """
 
 import contextlib
+import resource
 from collections.abc import AsyncIterator
 
 import trio
 
 from dfs.client.transfer.download.partial_files import make_durable
-from dfs.client.transfer.download.sync_batches import MAX_FILES, SyncBatches
+from dfs.client.transfer.download.sync_batches import DESCRIPTORS_PER_FILE, MAX_FILES, SyncBatches
 from dfs.client.transfer.workers import LOCAL_WORKERS
 
-DOWNLOAD_WORKERS = LOCAL_WORKERS + MAX_FILES  # Most of them only wait for a batch.
+OTHER_DESCRIPTORS = 100  # that the process keeps for connections and running transfers
+
+
+def download_workers() -> int:
+    """Return how many files may be incomplete at once. Most of them only wait for a batch."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    waiting = (limit - OTHER_DESCRIPTORS) // DESCRIPTORS_PER_FILE
+    return LOCAL_WORKERS + max(0, min(MAX_FILES, waiting))
 
 
 class DownloadTurns:
