@@ -123,20 +123,19 @@ class FileSync:
         reached(original.size)
 
     async def _sync_in_turn(self, original: TreeEntry, place: _Place, reached: Reached) -> None:
-        """A download tries a file again alone, if the others may have taken its space."""
+        """A download tries a file again alone, if other partial files may have taken its space."""
         local = self._downloads_to
-        if self._downloads is None or local is None:
-            await self._sync_newest(original, place, reached)
-            return
+        turns = self._downloads
         try:
-            async with self._downloads.shared():
+            async with turns.shared() if turns else contextlib.nullcontext():
                 await self._sync_newest(original, place, reached)
         except OSError as e:
-            if e.errno not in NO_SPACE:
+            if local is None or e.errno not in NO_SPACE:
                 raise
-            async with self._downloads.alone():
-                local.make_room(place.slot.directory)
-                if original.size > local.free_bytes(place.slot.directory):
+            directory = place.slot.directory
+            async with turns.alone() if turns else contextlib.nullcontext():
+                has_more_room = local.make_room(directory) or turns is not None
+                if not has_more_room or original.size > local.free_bytes(directory):
                     raise
                 await self._sync_newest(original, place, reached)
 

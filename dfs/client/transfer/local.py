@@ -102,14 +102,16 @@ class LocalTree:
             above = reachable(os.path.realpath(step))
         return False
 
-    def make_room(self, directory: TreeEntry) -> None:
-        """Remove the partial files that downloads have left in a directory."""
-        if directory.path != self._swept:  # On a full disk, each of its files comes here.
-            self._swept = directory.path
-            try:
-                remove_leftovers(reachable(directory.path))
-            except OSError as e:
-                log.debug("the partial files in %r stay: %s", directory.path, e)
+    def make_room(self, directory: TreeEntry) -> bool:
+        """Remove the partial files that downloads have left. Return whether there were any."""
+        if directory.path == self._swept:  # On a full disk, each of its files comes here.
+            return False
+        self._swept = directory.path
+        try:
+            return remove_leftovers(reachable(directory.path)) > 0
+        except OSError as e:
+            log.debug("the partial files in %r stay: %s", directory.path, e)
+            return False
 
     def free_bytes(self, directory: TreeEntry) -> int:
         """Return the free space of a directory's file system, including root's reserve."""

@@ -97,14 +97,17 @@ def unused(path: bytes) -> Iterator[bool]:
         yield is_unused
 
 
-def remove_leftovers(directory: bytes) -> None:
-    """Remove this user's partial files that no download is writing."""
+def remove_leftovers(directory: bytes) -> int:
+    """Remove this user's partial files that no download is writing, and return their number."""
+    removed = 0
     with os.scandir(directory) as entries:
         paths = [entry.path for entry in entries if PARTIAL_NAME.fullmatch(entry.name)]
     for path in paths:
         with unused(path) as is_unused, contextlib.suppress(FileNotFoundError):
             if is_unused and _is_private(os.lstat(path)):
                 os.unlink(path)
+                removed += 1
+    return removed
 
 
 async def make_durable(descriptor: int, *, is_synced: bool = False) -> None:
