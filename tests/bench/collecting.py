@@ -17,7 +17,7 @@ from pathlib import Path
 
 sys.path[:0] = [str(Path(__file__).resolve().parents[1]), str(Path(__file__).resolve().parent)]
 
-from compare import SLOW_IS_BIG, run_workload
+from turns import SLOW_IS_BIG, run_workload
 
 from tests.support.clusters.localcluster import LocalCluster, end_in_order
 

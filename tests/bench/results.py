@@ -15,23 +15,30 @@ A file has one JSON object per line: a row of `workload.py` or `sharing.py`, wit
 
 import json
 from collections import defaultdict
+from functools import partial
+from operator import itemgetter
 from statistics import median
 from typing import NamedTuple
 
-from compare import SLOW_IS_BIG
-from turns import advantage
+from turns import SLOW_IS_BIG, advantage
 
 RIVALS = ("CephFS", "GlusterFS", "MooseFS")
 ENCRYPTING_RIVALS = ("CephFS", "GlusterFS")
-OTHER = "dfs-other"  # another version of dfs
+OTHER = "dfs-other"  # dfs with the difference that `--beside` names
 IN_POD = "dfs-pod"  # its client has its own network namespace on the host of a server
 OTHER_IN_POD = "dfs-other-pod"
-COUNTERPARTS = {"dfs": OTHER, IN_POD: OTHER_IN_POD}  # the same client with the other version
+COUNTERPARTS = {"dfs": OTHER, IN_POD: OTHER_IN_POD}  # the same client with that difference
 ON_NODE = "dfs-on-node"  # its client runs on a server machine
 BLOCK = "dfs-block"
 TRUSTING = "dfs-trusting"  # a database claim with `trust-page-cache`
 RBD = "Ceph-RBD"
 HARMLESS_RECLAIM_MIB = 32
+# The keys of a row that can have a table, with their titles.
+CLIENT_COSTS = {
+    "client_cpu_s": "CPU ms of the client per operation",
+    "main_thread_cpu_s": "CPU ms of the client's main threads per operation",
+}
+COSTS = {"daemon_cpu_s": "CPU ms per operation", **CLIENT_COSTS, "rss_mib": "Peak RSS in MiB"}
 
 
 class Section(NamedTuple):
@@ -97,6 +104,10 @@ def only_median(values):
     return figure(median(values))
 
 
+def ratio_with_range(values):
+    return with_range(values, "{:.2f}".format)
+
+
 def ratios(workload, rounds, own="dfs", rivals=RIVALS):
     """The ratio of each round between dfs and the rival against which its median ratio is lowest."""
     rivals = [name for name in rivals if {name, own} <= rounds[0].keys()]
@@ -109,7 +120,7 @@ def ratios(workload, rounds, own="dfs", rivals=RIVALS):
     return min(against, key=median)
 
 
-def cpu_ms(row):
+def cpu_ms(row, key="daemon_cpu_s"):
     """Milliseconds for one operation; for the whole workload if it does not count operations."""
     if "operations" in row:
         operations = row["operations"]
@@ -119,7 +130,7 @@ def cpu_ms(row):
         operations = row["rate"] * row["secs"]
     else:  # The duration of a very short sample is rounded to 0.
         operations = row["n"]
-    return 1000 * row["daemon_cpu_s"] / operations
+    return 1000 * row[key] / operations
 
 
 def link_kib(row):
@@ -158,6 +169,8 @@ def ratio_columns(names, rivals):
         f"{TRUSTING} to {OTHER}": (TRUSTING, [OTHER]),
         **{f"{own} to {other}": (own, [other]) for own, other in COUNTERPARTS.items()},
     }
+    if not set(RIVALS) & set(names):
+        possible["dfs to local"] = ("dfs", ["local"])
     return {
         title: (own, others)
         for title, (own, others) in possible.items()
@@ -165,7 +178,7 @@ def ratio_columns(names, rivals):
     }
 
 
-def rate_table(found, summarize, rivals=RIVALS):
+def rate_table(found, summarize, rivals=RIVALS, summarize_ratios=ratio_with_range):
     names, lines = systems_of(found), []
     compared = ratio_columns(names, rivals)
     for workload, rounds in found.items():
@@ -173,7 +186,7 @@ def rate_table(found, summarize, rivals=RIVALS):
         unit += " (lower is better)" * (workload in SLOW_IS_BIG)
         rates = [cell(rounds, name, lambda row: row["rate"], summarize) for name in names]
         columns = [ratios(workload, rounds, own, others) for own, others in compared.values()]
-        texts = [with_range(each, "{:.2f}".format) if each else "" for each in columns]
+        texts = [summarize_ratios(each) if each else "" for each in columns]
         lines.append([f"`{workload}`", unit, *rates, *texts])
     return markdown(["Workload", "Unit", *names, *compared], lines)
 
@@ -258,25 +271,28 @@ def failure(row):
     return f"Failed: `{row['w']}` on {row['peer']} in round {row['run'] + 1}: {reason}"
 
 
-def cpu_table(found, summarize):
-    names = [name for name in systems_of(found) if name != "local"]
-    lines = [
-        [f"`{w}`", *(cell(found[w], name, cpu_ms, summarize) for name in names)] for w in found
-    ]
-    for own, other in COUNTERPARTS.items():
-        if {own, other} <= set(names):
-            names.append(f"{own} to {other}")
-            for line, rounds in zip(lines, found.values(), strict=True):
-                line.append(cpu_ratio(rounds, own, other))
-    return markdown(["CPU ms per operation", *names], lines)
+def cost_table(found, key, summarize, summarize_ratios):
+    """One of `COSTS`, for the workloads that have it.  A node's client includes its servers."""
+    cost = itemgetter(key) if key == "rss_mib" else partial(cpu_ms, key=key)
+    without = ("local", ON_NODE) if key in CLIENT_COSTS else ("local",)
+    names = [name for name in systems_of(found) if name not in without]
+    pairs = [pair for pair in COUNTERPARTS.items() if set(pair) <= set(names)]
+    lines = []
+    for workload, rounds in found.items():
+        if all(key in row or failed(row) for row in samples(rounds)):
+            costs = [cell(rounds, name, cost, summarize) for name in names]
+            columns = [cost_ratios(rounds, cost, *pair) for pair in pairs]
+            lines.append(
+                [f"`{workload}`", *costs, *(summarize_ratios(x) if x else "" for x in columns)]
+            )
+    return markdown([COSTS[key], *names, *map(" to ".join, pairs)], lines) if lines else ""
 
 
-def cpu_ratio(rounds, own, other):
-    """The CPU time of dfs in each round, relative to that of the other version."""
+def cost_ratios(rounds, cost, own, other):
+    """The cost of dfs in each round, relative to that of its counterpart."""
     pairs = [(each[own], each[other]) for each in rounds if {own, other} <= each.keys()]
-    pairs = [pair for pair in pairs if not any(map(failed, pair)) and cpu_ms(pair[1])]
-    found = [cpu_ms(ours) / cpu_ms(theirs) for ours, theirs in pairs]
-    return with_range(found, "{:.2f}".format) if found else ""
+    costs = [tuple(map(cost, pair)) for pair in pairs if not any(map(failed, pair))]
+    return [ours / theirs for ours, theirs in costs if ours > 0 and theirs > 0]
 
 
 def captions(found):
@@ -288,8 +304,9 @@ def captions(found):
     return [usual, *(f"For {', '.join(kinds[kind])}: {kind}" for kind in others)]
 
 
-def report(rows, tables, summarize=with_range):
+def report(rows, tables, summarize=with_range, summarize_ratios=ratio_with_range, all_costs=False):
     """The text for all rows, by `Section`.  `tables` are lists of workloads."""
+    costs = COSTS if all_costs else ["daemon_cpu_s"]
     parts = []
     for section in sorted({Section.of(row) for row in rows}):
         latest = latest_rounds(section.select(rows))
@@ -304,10 +321,14 @@ def report(rows, tables, summarize=with_range):
             f"Measured round trip: {with_range([row['measured_ms'] for row in used])} ms.",
             setup_table(used),
             claim_list(found),
-            *(rate_table(table, summarize, section.rivals) for table in selected if table),
+            *(
+                rate_table(table, summarize, section.rivals, summarize_ratios)
+                for table in selected
+                if table
+            ),
             summary(found, section),
             link_table(found, summarize),
-            cpu_table(found, summarize),
+            *(cost_table(found, key, summarize, summarize_ratios) for key in costs),
             reclaim_warning(used),
             *(failure(row) for row in used if failed(row)),
         ]

@@ -2,8 +2,8 @@
 
     .venv/bin/python tests/bench/rivals.py [--scale X] [--runs N] [--round-trip MS]
                                            [--only a,b] [--systems a,b] [--json FILE [--resume]]
-                                           [--encrypt] [--beside CHECKOUT]
-    .venv/bin/python tests/bench/rivals.py --report FILE... [--only a,b] [--medians]
+                                           [--encrypt] [--beside OTHER] [--mount=FLAGS]
+    .venv/bin/python tests/bench/rivals.py --report FILE... [--only a,b] [--medians] [--costs]
 
 Needs root.  Each system has three server machines with their own disks, and a client machine without
 a replica (`deployed/`).  dfs uses TLS, and the volumes and mount options of the chart's classes.  The
@@ -19,9 +19,11 @@ A cell has the median and the range of the rounds.  The ratio compares dfs with 
 each round.  With `--encrypt`, CephFS and GlusterFS also encrypt, and only they count as rivals.
 
 `dfs-pod` has its client in a pod beside a replica, and `dfs-on-node` on a server machine itself.
-`dfs-shared` has a ReadWriteMany claim for the workloads of one mount.  `--beside` adds another
-version of dfs as `dfs-other` and, for `dfs-pod`, as `dfs-other-pod`.  The tables then have the ratios
-of this version's speed and CPU time to that one's.
+`dfs-shared` has a ReadWriteMany claim for the workloads of one mount.
+
+`--beside` adds a second dfs as `dfs-other` and, for `dfs-pod`, as `dfs-other-pod`.  It differs in one
+respect: it is the version in a checkout, has no TLS (`no-tls`), or mounts with libfuse (`pyfuse3`).
+The tables then have the ratios of the first one's speed and costs to the second one's.
 
 `--systems` can also name `dfs-block`, a claim of that class, and `Ceph-RBD`, the same file system on
 an image of Ceph.  `dfs-block` gets one ratio to the best shared file system, and one to `Ceph-RBD`.
@@ -33,6 +35,7 @@ import contextlib
 import fnmatch
 import json
 import os
+import shlex
 import shutil
 import sys
 import tempfile
@@ -47,7 +50,6 @@ sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent), str(HERE)]
 
 import results
 import sharing
-from compare import run_workload
 from deployed import claims, priorities, probes
 from deployed.ceph import CephFs, CephRbd, SecureCephFs
 from deployed.client import Client
@@ -57,7 +59,7 @@ from deployed.local import LocalDisk
 from deployed.moose import MooseFs
 from deployed.pod import DfsWithPod
 from deployed.system import CLIENT, POD, SERVERS
-from turns import in_turn
+from turns import in_turn, mean_ratio, run_workload
 from workload import ORDER, PG_BIN
 
 from dfs.base.clock import SystemClock
@@ -114,6 +116,9 @@ GROUPS = {
     "read_after_write": Group(),
     "copy_16k": Group(),
     "copy_17k": Group(),
+    "synced_64k": Group(cap=1),
+    "synced_300k": Group(cap=1),
+    "synced_1m": Group(cap=1),
     "small_create,small_read_cold,small_read_remount,stat_cold,stat_remount,stat_warm,rename,unlink": Group(scale=0.5),
     "small_create_4p": Group(cap=1.5),
     "small_create_fsync": Group(),
@@ -167,10 +172,22 @@ SETS = {
 }
 
 
+def difference(args):
+    """The arguments of `Dfs` by which the system of `--beside` differs."""
+    if args.beside == "no-tls":
+        return {"encrypts": False}
+    if args.beside == "pyfuse3":
+        return {"flags": [*args.mount, "--transport=pyfuse3"]}
+    return {"checkout": Path(args.beside).resolve()}
+
+
 def system_kinds(args):
     kinds = SYSTEMS | (ENCRYPTING_SYSTEMS if args.encrypt else {})
-    for own, other in results.COUNTERPARTS.items():
-        kinds[other] = partial(kinds[own], checkout=args.beside)
+    for name, kind in SYSTEMS.items():
+        if issubclass(kind, Dfs):
+            kinds[name] = partial(kind, flags=args.mount)
+    for own, other in results.COUNTERPARTS.items() if args.beside else ():
+        kinds[other] = partial(kinds[own], **difference(args))
     return kinds
 
 
@@ -203,7 +220,7 @@ def schedule(steps, names, runs, done):
         for number, (step, workloads) in enumerate(steps.items()):
             if any((workload, run) not in done for workload in workloads):
                 taking_part = participants(step, names)
-                # The local disk is in no ratio, so it needs no place in the rotation.
+                # The local disk is no rival, so it needs no place in the rotation.
                 compared = [name for name in taking_part if name != "local"]
                 order = compared and in_turn(compared, run, number)
                 for name in ["local"] * ("local" in taking_part) + order:
@@ -222,6 +239,7 @@ def on_one_mount(client, step, run, args, scratch):
         f"--suffix=-{client.name}-{wanted[0]}-{run}",
         f"--scratch={scratch}",
         f"--pids={client.system.pids_command()}",
+        f"--client-pids={client.pids_command}",
         f"--link={client.link_command}",
         f"--remount={client.remount_command(group.claim, where)}",
         "--keep",  # Deleting would take time, and cause background work during the next turn.
@@ -231,7 +249,7 @@ def on_one_mount(client, step, run, args, scratch):
     rows = run_workload(where, client.name, run, options)
     rows += [{"w": name, "error": "workload.py ended early"} for name in wanted[len(rows) :]]
     claim = ALL_COLUMNS[client.name].only_claim or group.claim
-    return [row | {"claim": claim.describe()} for row in rows]
+    return [row | {"claim": claim.describe(args.mount)} for row in rows]
 
 
 def on_several_mounts(client, step, run, args):
@@ -239,7 +257,7 @@ def on_several_mounts(client, step, run, args):
     mounts = client.mounts(claims.SHARED, SHARED[step].mounts)
     row = sharing.measure(SHARED[step], client, mounts, run, args.scale or 1)
     print(f"  {client.name:6} {step:20} {row['rate']} {row['unit']}", file=sys.stderr)
-    return [row | {"claim": claims.SHARED.describe()}]
+    return [row | {"claim": claims.SHARED.describe(args.mount)}]
 
 
 def measure(clients, args, done, scratch):
@@ -306,6 +324,10 @@ def open_series(args):
     sizes = f"scale {args.scale:g}" if args.scale else "short samples on one mount"
     machine = f"{os.cpu_count()} CPUs; Linux {os.uname().release}"
     conditions = f"{machine}; as deployed; equal CPU priorities; {sizes}"
+    if args.mount is not None:
+        conditions += f"; `{shlex.join(['dfs', 'mount', *args.mount])}`"
+    if args.beside:
+        conditions += f"; beside `{args.beside}`"
     common = {"conditions": conditions, "round_trip": args.round_trip, "encrypt": args.encrypt}
     if not args.resume:
         return common | {"series": SystemClock().time_ns()}, []
@@ -319,7 +341,8 @@ def open_series(args):
 
 
 def missing_packages(args):
-    kinds = [system_kinds(args)[COLUMNS[name].system] for name in args.systems]
+    kinds = SYSTEMS | (ENCRYPTING_SYSTEMS if args.encrypt else {})
+    kinds = [kinds[COLUMNS[name].system] for name in args.systems]
     packages = {kind.packages for kind in kinds if not all(map(shutil.which, kind.programs))}
     if fnmatch.filter(args.only, "pg*") and not shutil.which(f"{PG_BIN}/pgbench"):
         packages.add("postgresql-15")
@@ -338,13 +361,22 @@ def parse_arguments():
     add("--only", type=names, help=f"workloads, patterns such as `*`, or {', '.join(SETS)}")
     add("--encrypt", action="store_true", help="CephFS and GlusterFS also encrypt their links")
     add("--systems", type=names, default=DEFAULT_COLUMNS, help=", ".join(COLUMNS))
-    add("--beside", type=lambda text: Path(text).resolve(), metavar="CHECKOUT", help="of dfs")
+    add("--beside", metavar="OTHER", help="a checkout of dfs, `no-tls` or `pyfuse3`")
+    add(
+        "--mount", type=shlex.split, metavar="FLAGS", help="of `dfs mount`, in place of the chart's"
+    )
     add("--round-trip", type=float, default=0, metavar="MS", help="between any two machines")
     add("--json", type=Path, help="append each result to this file (default: a new temporary file)")
     add("--resume", action="store_true", help="add the rounds that the last series in --json lacks")
     add("--keep", action="store_true", help="leave the logs")
     add("--report", type=Path, nargs="+", metavar="FILE", help="only print saved results")
     add("--medians", action="store_true", help="print ranges only for the ratios")
+    add(
+        "--confidence",
+        action="store_true",
+        help="ratios are means, with 95 %% intervals from 5 rounds",
+    )
+    add("--costs", action="store_true", help="also print the client's CPU time, and the memory")
     args = parser.parse_args()
     args.only = args.only or (["*"] if args.report else DEFAULT_WORKLOADS)
     args.systems = [ALIASES.get(name, name) for name in args.systems]
@@ -363,9 +395,14 @@ def parse_arguments():
         parser.error("the machines need network namespaces and loop devices: run this as root")
     if not args.report and (packages := missing_packages(args)):
         parser.error(f"programs are missing: apt-get install {' '.join(packages)}")
+    if args.beside == "pyfuse3":
+        args.mount = args.mount or []  # The chart's flags include `--survive`.
+        if "--survive" in args.mount:
+            parser.error("a mount with --survive cannot use pyfuse3")
     if args.beside:
-        if not (args.beside / "dfs" / "__init__.py").exists():
-            parser.error(f"{args.beside} is not a checkout of dfs")
+        checkout = difference(args).get("checkout")
+        if checkout and not (checkout / "dfs" / "__init__.py").exists():
+            parser.error(f"{checkout} is not a checkout of dfs")
         args.systems += counterparts(args.systems)
     return args
 
@@ -373,10 +410,16 @@ def parse_arguments():
 def main():
     args, start = parse_arguments(), time.monotonic()
     tables = [[name for name in table if name in args.only] for table in (SINGLE, SHARED)]
-    summarize = results.only_median if args.medians else results.with_range
+    report = partial(
+        results.report,
+        tables=tables,
+        summarize=results.only_median if args.medians else results.with_range,
+        summarize_ratios=mean_ratio if args.confidence else results.ratio_with_range,
+        all_costs=args.costs,
+    )
     if args.report:
         rows = [row for path in args.report for row in results.load(path)]
-        print(results.report(rows, tables, summarize))
+        print(report(rows))
         return 0
     common, rows = open_series(args)
     complete = [
@@ -398,7 +441,7 @@ def main():
                 rows.append(row | common | {"setup": setups[row["peer"]], "elapsed_s": elapsed})
                 print(json.dumps(rows[-1]), file=log, flush=True)
         finally:
-            print(results.report(rows, tables, summarize), flush=True)
+            print(report(rows), flush=True)
     return int(any(map(results.failed, rows)))
 
 

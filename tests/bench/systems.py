@@ -11,7 +11,9 @@ import shlex
 import signal
 import subprocess
 import sys
+import tempfile
 from collections import Counter
+from pathlib import Path
 
 from overload import counters
 
@@ -40,6 +42,22 @@ def isolate():
         raise OSError(ctypes.get_errno(), "creating namespaces needs root")
     shell("mount --make-rprivate / && mount -t tmpfs tmpfs /run")
     shell(f"ip link set lo up && ip address add {ADDRESS}/32 dev lo")
+
+
+@contextlib.contextmanager
+def running(tree, *path):
+    """A cluster of the version in a checkout, and the mount of its volume v; `path`: more to import from."""
+    with tempfile.TemporaryDirectory(prefix="dfs-bench-") as base:
+        Path(base).chmod(0o755)
+        cluster = LocalCluster(base)
+        cluster.env["PYTHONPATH"] = os.pathsep.join(map(str, (tree.resolve(), *path)))
+        cluster.env["PYTHONSAFEPATH"] = "1"  # or the working directory would choose the version
+        try:
+            cluster.init().up()
+            cluster.dfs("volume", "create", "v")
+            yield cluster, cluster.mount("v", Path(base) / "m")
+        finally:
+            cluster.destroy()
 
 
 class ComparedSystem:

@@ -21,9 +21,9 @@ HERE = Path(__file__).resolve()
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent)]
 
 from standstill import Sentinels
-from versions import THIS, running
+from systems import running
 
-from tests.support.clusters.localcluster import end_in_order
+from tests.support.clusters.localcluster import ROOT, end_in_order
 
 COLUMNS = (
     *("syncs a second", "median, ms", "p99", "p99.9", "longest"),
@@ -80,7 +80,7 @@ def main():
     parser.add_argument("--against", type=Path, help="a checkout of another version")
     args = parser.parse_args()
     end_in_order()
-    for tree in [THIS, args.against]:
+    for tree in [ROOT, args.against]:
         if tree is not None:
             print(f"\n| {tree.name} | {' | '.join(COLUMNS)} |")
             print("|---" * (1 + len(COLUMNS)) + "|", flush=True)

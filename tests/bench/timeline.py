@@ -22,9 +22,9 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
 
-from versions import THIS, pids, running
+from systems import running
 
-from tests.support.clusters.localcluster import end_in_order
+from tests.support.clusters.localcluster import ROOT, end_in_order
 
 APPENDS = 100  # in one turn
 # The events of each process in a commit, with the processes in order of their first event.
@@ -60,7 +60,8 @@ def append(path):
 def stamps_of(cluster, folder):
     """(time, process, what) of all its processes, in order."""
     found = []
-    for pid in pids(cluster):
+    for file in (cluster.dir / "run").glob("*.pid"):
+        pid = int(file.read_text())
         os.kill(pid, signal.SIGRTMIN)
         path, give_up = Path(folder, str(pid)), time.monotonic() + 10
         while not path.exists() and time.monotonic() < give_up:
@@ -92,7 +93,7 @@ def main():
     parser.add_argument("others", type=Path, nargs="*", help="checkouts of other versions")
     parser.add_argument("--turns", type=int, default=20)
     args = parser.parse_args()
-    trees, columns = [*args.others, THIS], []
+    trees, columns = [*args.others, ROOT], []
     with contextlib.ExitStack() as stack:
         folder = os.environ["DFS_STAMPS"] = stack.enter_context(tempfile.TemporaryDirectory())
         sides = [(*stack.enter_context(running(tree, HERE / "stamps")), []) for tree in trees]

@@ -6,15 +6,32 @@ The speed of a shared machine changes severalfold within seconds.  The medians o
 fast and a slow moment, and their ratio says little.  Only samples that were taken one after the other are divided.
 """
 
+import json
 import math
 import statistics
+import subprocess
+import sys
+from pathlib import Path
 
-from compare import SLOW_IS_BIG, run_workload
-
+SLOW_IS_BIG = {"git"}  # the workloads whose rate is a duration
 WORKLOADS = (
     "seq_write,seq_read_cold,rand_read_4k,rand_write_4k fsync_append small_create_fsync"
     " small_create,small_read_cold,stat_cold,readdir_1k,rename,unlink git sqlite_wal"
 )
+
+
+def run_workload(target, peer, run, options):
+    """Run `workload.py` in the directory `target`, and return the rows of its workloads."""
+    script = Path(__file__).with_name("workload.py")
+    command = [sys.executable, script, target, "--peer", peer, "--run", run, *options]
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, check=False)
+    rows = [row for row in map(json.loads, done.stdout.splitlines()) if row["w"][0] != "_"]
+    for row in rows:
+        shown = row.get("rate", row.get("error") or row.get("skip"))
+        print(f"  {peer:6} {row['w']:20} {shown} {row.get('unit', '')}", file=sys.stderr)
+    if done.returncode:
+        print(done.stderr, file=sys.stderr)
+    return rows
 
 
 def in_turn(names, run, step=0):
@@ -44,10 +61,10 @@ def mean_ratio(ratios):
     return f"{math.exp(mean):.2f} ({math.exp(mean - error):.2f} to {math.exp(mean + error):.2f})"
 
 
-def take_turns(mounts, workloads, runs, found=None, options=()):
+def take_turns(mounts, workloads, runs, found=None):
     """{(workload, unit): {name: [(rate, CPU seconds of an operation)]}}, added to what was `found`.
 
-    `mounts`: name -> (directory, the pids whose CPU time counts).  `options` are for `workload.py`.
+    `mounts`: name -> (directory, the pids whose CPU time counts).
     """
     found = {} if found is None else found
     for run in range(runs):
@@ -55,7 +72,7 @@ def take_turns(mounts, workloads, runs, found=None, options=()):
             for name in in_turn(mounts, run, step):
                 where, pids = mounts[name]
                 hooks = "--pids", f"echo {' '.join(map(str, pids))}"
-                for row in run_workload(where, name, run, ["--only", together, *options], hooks):
+                for row in run_workload(where, name, run, ["--only", together, *hooks]):
                     if "error" in row or "corrupt" in row:
                         raise RuntimeError(f"a workload failed: {row}")
                     if row.get("rate"):

@@ -22,6 +22,7 @@ by --pids, with their descendants), "wl_cpu_s" (the workload itself),
 machine), "steal_s" (time the host took from this VM) and "rss_mib" (peak sum of RSS).
 "sent_bytes" and "received_bytes" are the traffic on the link of --link.  They and
 "daemon_cpu_s" leave out a workload's preparation, and belong to its "operations".
+So do "client_cpu_s" and "main_thread_cpu_s", of the processes of --client-pids.
 "reclaimed_mib" is what the machine took from its page cache in that time.
 """
 
@@ -439,6 +440,27 @@ def small_create_fsync():
     """Create + write 4 KiB + fsync + close, 2000 files, 1 process."""
     xs, dt = _create(p("smallf"), scaled(NSMALL), True)
     return res(len(xs), dt, "files/s", xs)
+
+
+def _synced(kib):
+    directory = p(f"synced{kib}")
+    os.mkdir(directory)
+    return repeat(lambda i: put(f"{directory}/{i}", os.urandom(kib << 10), sync=True), "files/s")
+
+
+def synced_64k():
+    """Create + write 64 KiB + fsync + close, for 5 s."""
+    return _synced(64)
+
+
+def synced_300k():
+    """The same with 300 KiB."""
+    return _synced(300)
+
+
+def synced_1m():
+    """The same with 1 MiB, from which dfs encrypts on a thread."""
+    return _synced(1024)
 
 
 def _copy(kib):
@@ -947,6 +969,9 @@ ORDER = [
     read_after_write,
     copy_16k,
     copy_17k,
+    synced_64k,
+    synced_300k,
+    synced_1m,
     small_create,
     small_create_4p,
     small_create_fsync,
@@ -1054,6 +1079,16 @@ def link_bytes(command):
     }
 
 
+def client_cpu(command):
+    """The CPU seconds of the processes that `command` prints, and those of their main threads."""
+    total = main = 0
+    for pid in map(int, subprocess.check_output(command, shell=True).split()):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/schedstat") as file:  # It may end.
+            total += time.clock_gettime(~pid << 3 | 2)  # as in clock_getcpuclockid(3)
+            main += int(file.read().split()[0]) / 1e9
+    return {"client_cpu_s": total, "main_thread_cpu_s": main}
+
+
 def reclaimed_mib():
     with open("/proc/vmstat") as file:
         counters = dict(map(str.split, file))
@@ -1068,14 +1103,15 @@ class Meter:
         self.restart()
 
     def totals(self):
-        traffic = link_bytes(A.link) if A.link else {}
-        return {"daemon_cpu_s": self.cost.total(), "reclaimed_mib": reclaimed_mib(), **traffic}
+        client = link_bytes(A.link) if A.link else {}
+        client |= client_cpu(A.client_pids) if A.client_pids else {}
+        return {"daemon_cpu_s": self.cost.total(), "reclaimed_mib": reclaimed_mib(), **client}
 
     def restart(self):
         self.before = self.totals()
 
     def read(self):
-        return {key: round(total - self.before[key], 2) for key, total in self.totals().items()}
+        return {key: round(total - self.before[key], 4) for key, total in self.totals().items()}
 
 
 def busy():
@@ -1155,6 +1191,7 @@ def main():
     ap.add_argument(
         "--pids", default="", help="shell command that prints the pids of daemons and client"
     )
+    ap.add_argument("--client-pids", default="", help="like --pids, for the client alone")
     ap.add_argument("--link", default="", help="shell command that prints a /proc/net/dev")
     ap.add_argument("--scratch", help="local directory that keeps inputs for later runs")
     ap.add_argument("--scale", type=float, default=1.0, help="factor for sizes and durations")

@@ -142,6 +142,34 @@ def test_the_cpu_time_is_compared_with_another_version_within_each_round(bench):
     assert "| 1.75 (1.50 to 2.00) |" in bench.results.report(rows, [["w"]])
 
 
+def test_each_cost_has_a_table_whose_ratio_can_have_a_confidence_interval(bench):
+    rows = saved("w", *[(1, 1)] * 5)
+    for row, cpu in zip(rows, (1, 1, 2, 1, 2, 1, 2, 1, 4, 1), strict=True):
+        row.update(main_thread_cpu_s=cpu, rss_mib=7, systems=["dfs", "dfs-other"])
+        row["peer"] = row["systems"][NAMES.index(row["peer"])]
+    results = bench.results
+    report = results.report(rows, [["w"]], results.only_median, bench.turns.mean_ratio, True)
+    assert "| `w` | 2,000 | 1,000 | 2.00 (1.09 to 3.67) |" in report
+    assert "| `w` | 7 | 7 | 1.00 (1.00 to 1.00) |" in report
+    assert results.COSTS["client_cpu_s"] not in report  # These rows lack it.
+
+
+@pytest.mark.parametrize(
+    ("beside", "difference"),
+    [
+        ("no-tls", {"encrypts": False}),
+        ("pyfuse3", {"flags": ["--exclusive", "--transport=pyfuse3"]}),
+        ("/old", {"checkout": Path("/old")}),
+    ],
+)
+def test_the_other_dfs_differs_in_one_respect(bench, tmp_path, beside, difference):
+    args = types.SimpleNamespace(beside=beside, mount=["--exclusive"], encrypt=False)
+    kinds = bench.rivals.system_kinds(args)
+    own, other = kinds["dfs"](tmp_path), kinds["dfs-other"](tmp_path)
+    assert vars(other) == vars(own) | difference
+    assert bench.claims.FILES.mount_flags(own.flags) == ["--exclusive"]
+
+
 def test_a_sample_whose_duration_is_rounded_to_zero_has_a_cost(bench):
     sample = {"rate": 500_000.0, "secs": 0.0, "n": 200, "daemon_cpu_s": 0.01}
     assert bench.results.cpu_ms(sample) == pytest.approx(0.05)
@@ -191,6 +219,13 @@ def test_a_block_claim_has_separate_ratios_to_shared_file_systems_and_to_rbd(ben
     table = bench.results.rate_table({"w": [one_round]}, bench.results.only_median)
     assert "| Ratio | dfs-block to the best shared file system | dfs-block to Ceph-RBD |" in table
     assert table.endswith("| 40 | 1.50 | 10.00 | 2.00 |")
+
+
+@pytest.mark.parametrize(("rival", "ratios"), [({}, "| 0.25 |"), ({"CephFS": 1}, "| 1 | 2.00 |")])
+def test_only_a_table_without_rivals_has_a_ratio_to_the_local_disk(bench, rival, ratios):
+    rates = {"local": 8, "dfs": 2} | rival
+    one_round = {name: {"rate": rate, "systems": list(rates)} for name, rate in rates.items()}
+    assert bench.results.rate_table({"w": [one_round]}, bench.results.only_median).endswith(ratios)
 
 
 def test_a_source_tree_has_files_that_are_too_large_to_be_inline(bench):

@@ -44,16 +44,22 @@ class Claim(NamedTuple):
         """The file system of a block claim."""
         return self.request().parameters["csi.storage.k8s.io/fstype"]
 
-    def mount_flags(self):
-        """The flags of `dfs mount`.  The mount service adds `survive` to those of the driver."""
+    def mount_flags(self, instead=None):
+        """The flags of `dfs mount`.  The mount service adds `survive` to those of the driver.
+
+        `instead` replaces the flags of the class, the driver and the service.
+        """
+        if instead is not None:
+            return [*instead, *program_arguments(self.more_options)]
         access = VolumeAccess.of(self.request().volume_capabilities[0])
         mount = MountRequest("claim", "/", exclusive=access.exclusive, options=access.options)
         return program_arguments(["survive", *mount.all_options])
 
-    def describe(self):
+    def describe(self, instead=None):
+        flags = " ".join(self.mount_flags(instead))
         params = CsiVolumeSpec.of(self.request()).with_default_policy(None).registered()
         return (
-            f"class `{self.storage_class}`, {self.access_mode}: `{' '.join(self.mount_flags())}`,"
+            f"class `{self.storage_class}`, {self.access_mode}: `{flags or 'dfs mount'}`,"
             f" a quota of {params['quota_bytes'] >> 30} GiB,"
             f" history `{params.get('history', retention.DEFAULT)}`"
         )

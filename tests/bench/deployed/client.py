@@ -16,6 +16,7 @@ class Client:
         self.system = system
         self.machine = system.rig[machine]
         self.link_command = on(self.machine, "cat /proc/net/dev")
+        self.pids_command = f"ip netns pids {self.machine.netns}"
         self._only_claim = only_claim
         self._mounts = {}  # by claim
         self._numbers = itertools.count()

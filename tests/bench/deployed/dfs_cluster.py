@@ -22,17 +22,18 @@ class ClusterWithMetrics(RigCluster):
 
 
 class Dfs(DeployedSystem):
-    """This version, or that in another checkout."""
+    """The version in `checkout`.  `flags` replace the mount flags of the claims."""
 
-    encrypts = True
     cluster_kind = ClusterWithMetrics
 
-    def __init__(self, base, checkout=ROOT):
+    def __init__(self, base, checkout=ROOT, *, encrypts=True, flags=None):
         super().__init__(base)
         self.checkout = checkout
+        self.encrypts = encrypts
+        self.flags = flags
 
     def start(self, stack):
-        cluster = self.cluster_kind(self.rig, SERVERS, tree=self.checkout)
+        cluster = self.cluster_kind(self.rig, SERVERS, tree=self.checkout, secure=self.encrypts)
         self.cluster = stack.enter_context(cluster)
         self.cluster_file = cluster.dir / "cluster.json"
 
@@ -46,7 +47,7 @@ class Dfs(DeployedSystem):
             trio.run(controller.create_volume, claim.request(volume))
 
     def mount_command(self, machine, where, volume, claim):
-        return self.command(machine, "mount", *claim.mount_flags(), volume, where)
+        return self.command(machine, "mount", *claim.mount_flags(self.flags), volume, where)
 
     def umount_command(self, machine, where):
         return self.command(machine, "umount", where)

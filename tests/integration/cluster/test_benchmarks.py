@@ -14,8 +14,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 pytestmark = [pytest.mark.mount, pytest.mark.slow]
 
-ONE = "--only readdir_1k --runs 1"
-RESULT = r"\| readdir_1k \|.*\d"
+BESIDE = "rivals.py --systems dfs --scale 0.02 --only synced_1m --costs --beside"
 
 
 @pytest.mark.parametrize(
@@ -45,9 +44,9 @@ RESULT = r"\| readdir_1k \|.*\d"
         ("dispersed.py --systems dfs --scale 0.02 --runs 1", r"per byte \| 1\.5"),
         ("fast_paths.py --seconds 0 --only fsync_append", r"intent log \| 1 \| \d"),
         ("volumes.py 3 --seconds 1", r"synced write.*\d"),
-        (f"compare.py {ONE}", RESULT),
-        (f"transports.py {ONE}", RESULT),
-        (f"versions.py . {ONE}", RESULT),
+        ("rivals.py --systems local,dfs --mount= --only readdir_1k", r"dfs to local.*\n.*\n.*\d"),
+        (f"{BESIDE} no-tls", r"\| dfs-other \|.*\| no \|\n"),
+        (f"{BESIDE} pyfuse3 --mount=--exclusive", r"main threads.*\n.*\n\| `synced_1m` \| \d"),
         ("tails.py --seconds 1 --writers 2", r"killed.*\d"),
         ("sustained.py --periods 1 --seconds 2 --size 1", r"\| 1 \| \d"),
         ("large_database.py --periods 1 --seconds 2 --scale 1", r"restored copy took \d"),
