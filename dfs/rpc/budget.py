@@ -12,7 +12,6 @@ from typing import TypedDict
 import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
-from dfs.base.clock import Clock
 from dfs.errors import Busy
 
 
@@ -167,19 +166,6 @@ class WriteBudget:
             and now - full[0] >= self.slow_after
             and now - full[1] <= self.slow_after
         )
-
-    async def wait_room(self, peer: int, size: int, clock: Clock) -> None:
-        """Wait until the peer may be sent `size` bytes; raises `Busy` once it is slow."""
-        await trio.lowlevel.checkpoint()
-        while not self.has_room(peer, size, now := clock.monotonic()):
-            if self.slow(peer, now):
-                self.refused += 1
-                raise Busy(
-                    f"node {peer} is slow: {self._peers[peer]} bytes have been queued for it for"
-                    f" {self.slow_after:g} s"
-                )
-            with trio.move_on_after(self._full[peer][0] + self.slow_after - now):
-                await self._waiters.park()
 
     def _send(self, peer: int, size: int) -> None:
         self._peers[peer] = self._peers.get(peer, 0) + size

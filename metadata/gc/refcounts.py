@@ -212,17 +212,6 @@ class RefCounts:
         held = self._held("chunk" if kind == CHUNK else "node", names)
         return {name for name in names if name[:SHORT] in held}
 
-    def counts_of(self, kind: int, names: Iterable[bytes]) -> dict[bytes, int]:
-        """The number of references to those of `names` that have any."""
-        full = {name[:SHORT]: name for name in names}
-        table = "chunk" if kind == CHUNK else "node"
-        found: dict[bytes, int] = {}
-        for part in short_pages(full):
-            marks = ",".join("?" * len(part))
-            rows = self._db.execute(f"SELECT id, n FROM {table} WHERE id IN ({marks})", part)  # noqa: S608 - both are ours
-            found.update((full[short], number) for short, number in rows)
-        return found
-
     def _held(self, table: str, names: Iterable[bytes]) -> set[bytes]:
         found: set[bytes] = set()
         for part in short_pages(names):

@@ -15,8 +15,8 @@ from dfs.metadata.leader.replica import VolumeReplica
 from dfs.volume import effects, items
 from dfs.volume.effects import OP
 from dfs.volume.fsck.check import check
-from dfs.volume.grants.leases import LeaseStep, LeaseTable
-from dfs.volume.records.entry_types import DataEntry, SubtreeLeaseEntry, unpack_entry
+from dfs.volume.grants.leases import LeaseTable
+from dfs.volume.records.entry_types import DataEntry, unpack_entry
 
 CHECK_EVERY = 16  # entries; a broken state stays broken
 _INO_SIZE = 8  # A key begins with the inode number. The next byte is the kind of the item.
@@ -46,7 +46,7 @@ class JournalAudit:
         self.table = LeaseTable()
         self.created: dict[bytes, int] = {}  # name -> the first entry that contains it
         self.creator: dict[bytes, int] = {}  # name -> the session of that entry
-        self.most_writers = self.read_grants = 0
+        self.most_writers = 0
 
     def get(self, key: bytes) -> bytes | None:
         return self.items.get(key)
@@ -70,8 +70,6 @@ class JournalAudit:
             else:
                 self.table.apply(seq, entry)
                 self.most_writers = max(self.most_writers, len(self.table.writers))
-                if isinstance(entry, SubtreeLeaseEntry) and entry.step == LeaseStep.READ:
-                    self.read_grants += 1
             if self.table.partitioned:
                 yield from self._overlaps(seq)
             if self.items and (seq % CHECK_EVERY == 0 or seq == max(journal)):

@@ -167,9 +167,6 @@ class SimNetwork:
         self._endpoints[name] = made = SimEndpoint(self, name, clock or self.clock)
         return made
 
-    def is_served(self, address: str) -> bool:
-        return address in self._listeners
-
     def add_link(self, rate: float, names: Iterable[str]) -> SimLink:
         """Put endpoints, which need not exist yet, behind one cable of `rate` bytes per second."""
         link = SimLink(self.traffic, rate, names)

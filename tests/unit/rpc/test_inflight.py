@@ -3,7 +3,6 @@
 import pytest
 import trio
 
-from dfs.base.clock import SystemClock
 from dfs.errors import Busy
 from dfs.rpc.budget import WriteBudget, WriteCharge
 from tests.support.plugins.pinned import violates
@@ -121,25 +120,6 @@ def test_the_checks_find_mutants(mutant, violation):
     with violates(violation):
         for check in CHECKS:
             check(mutant)
-
-
-async def test_waiting_for_a_peer_ends_when_it_has_room_or_is_slow():
-    budget = WriteBudget(limit=1000, per_peer=50)
-    clock = SystemClock()
-    flight = full(budget, at=trio.current_time())
-    flight.close()
-    start = trio.current_time()
-    with pytest.raises(Busy, match="node 1 is slow"):
-        await budget.wait_room(1, 10, clock)
-    assert trio.current_time() - start == pytest.approx(5.0)
-    with pytest.raises(Busy):
-        await budget.wait_room(1, 10, clock)  # at once
-    assert trio.current_time() - start == pytest.approx(5.0)
-    async with trio.open_nursery() as nursery:
-        await trio.sleep(20)
-        nursery.start_soon(budget.wait_room, 1, 10, clock)
-        await trio.sleep(1)
-        flight.ended(1)
 
 
 async def test_waiting_for_the_process():
