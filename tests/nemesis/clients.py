@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import signal
+import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -15,6 +16,7 @@ from tests.nemesis.plan import Plan
 from tests.nemesis.programs import pages, postgres
 from tests.support.clusters.localcluster import ROOT
 from tests.support.rig.faults import Fault
+from tests.support.rig.machines import Machine
 
 
 class ClientRole(NamedTuple):
@@ -42,6 +44,15 @@ CLIENTS = {
     "d1": DATABASE,
     "d2": DATABASE,
 }
+# These run without the others, and under faults of their own. See `modelled_client.py`.
+EDITING = ("tree:first", "tree:second", "journal:append")
+EXCHANGING = ClientRole("pair", (), ("exchange:first", "exchange:second", "journal:append"))
+MODELLED = {
+    "m1": EXCHANGING,
+    "m2": EXCHANGING,
+    "m3": ClientRole("single", (), EDITING),
+    "m4": ClientRole("exclusive", ("--exclusive",), EDITING),
+}
 STANDBY = "d2"
 FENCED = "client is fenced"  # in the log of a mount; a call to a hard mount could block instead
 
@@ -51,7 +62,7 @@ class ClientMachine:
 
     def __init__(self, name: str, cluster: SupervisedCluster, plan: Plan, logs: Path) -> None:
         self.name = name
-        self.role = CLIENTS[name]
+        self.role = (CLIENTS | MODELLED)[name]
         self.is_active = name != STANDBY  # A standby starts nothing, but stops nothing either.
         self.programs = (*self.role.on_mount, *self.role.on_api)
         self.home = cluster.rig.base / name
@@ -160,20 +171,24 @@ class ClientMachine:
 
     def _keep_working(self, label: str, programs: Sequence[str]) -> None:
         if programs and self.programs and not self._is_running(label):
-            seed = f"{self._plan.seed}.{next(self._starts)}"
-            worker = (sys.executable, "-m", "tests.nemesis.programs.worker")
-            arguments = (self._ledger.directory, self.home, seed, self._plan.slowdown)
-            self._keep_running(label, (*worker, *arguments, *programs))
+            self._keep_running(label, self._worker_command(programs))
+
+    def _worker_command(self, programs: Sequence[str]) -> Sequence[object]:
+        seed = f"{self._plan.seed}.{next(self._starts)}"
+        worker = (sys.executable, "-m", "tests.nemesis.programs.worker")
+        return (*worker, self._ledger.directory, self.home, seed, self._plan.slowdown, *programs)
 
     def _is_running(self, label: str) -> bool:
         return label in self._processes and self._processes[label].poll() is None
 
     def _keep_running(self, label: str, command: Sequence[object]) -> None:
-        if self._is_running(label):
-            return
+        if not self._is_running(label):
+            self._processes[label] = self._spawn(self._machine, label, command)
+
+    def _spawn(self, machine: Machine, label: str, command: Sequence[object]) -> subprocess.Popen:
         env = self._cluster.env | self._cluster.variables(self.name)
         env["PYTHONPATH"] = f"{self._plan.tree or ROOT}:{ROOT}"
-        self._processes[label] = self._machine.spawn(
+        return machine.spawn(
             *command, log=self._log(label), env=env, cwd="/", start_new_session=True
         )
 

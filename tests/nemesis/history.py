@@ -39,6 +39,7 @@ class Kind(StrEnum):
     CHANGE = auto()  # of the members
     COLLECT = auto()  # garbage collection has deleted `value` bytes of file data
     MEASURE = auto()  # `value` has the growth of a mount's counters during the operation
+    STALL = auto()  # the system call in `value` was slow
     VIOLATION = auto()
 
 

@@ -101,6 +101,10 @@ class SupervisedCluster(RigCluster):
         for role in roles:
             self.start(node, role, DATA_DIRECTORIES[role])
 
+    def wait_until_serving(self, node: str, roles: Iterable[str]) -> None:
+        for role in roles:
+            self._wait_for_service(node, role, self._daemons[node, role])
+
     def stop(self, node: str, roles: Iterable[str] = ROLES, how: int = signal.SIGKILL) -> None:
         for process in self._release(node, roles):
             process.send_signal(how)

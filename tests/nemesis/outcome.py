@@ -41,5 +41,14 @@ class Outcome:
             *(f"  {name:24}{count:7}" for name, count in sorted(uses.items())),
             f"daemons that ended by themselves: {len(self.exits)}",
             *(f"  {line}" for line in dict.fromkeys(self.exits)),
+            *map(self._describe_stall, select(self.history, Kind.STALL)),
         ]
         return "\n".join(lines)
+
+    def _describe_stall(self, stall: Operation) -> str:
+        faults = select(self.history, Kind.FAULT)
+        causes = [x.workload for x in faults if x.start < stall.end and stall.start - 1 < x.end]
+        return (
+            f"slow: {stall.value} of {stall.workload} took {stall.end - stall.start:.1f} s,"
+            f" during {', '.join(causes) or 'no fault'}"
+        )

@@ -3,6 +3,7 @@
 import logging
 import threading
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
@@ -55,9 +56,9 @@ class Timeline:
         self.nodes_turn = threading.Lock()
         self.clients_turn = threading.Lock()
 
-    def hold(self, random: Random, victims: object) -> None:
-        """Let a fault last."""
-        seconds = random.choice(self.plan.lengths)
+    def hold(self, random: Random, victims: object, lengths: Sequence[float] = ()) -> None:
+        """Let a fault last for one of its own `lengths`, or else of the plan's."""
+        seconds = random.choice(lengths or self.plan.lengths)
         log.info("  for %g s: %s", seconds, victims)
         self.faults_over.wait(seconds)
 

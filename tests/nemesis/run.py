@@ -3,6 +3,7 @@
     python -m tests.nemesis.run --minutes 20 --runs 3          # fresh seeds
     python -m tests.nemesis.run --seed 1 --release 7cfa7bd     # release 0.5, which must fail
     python -m tests.nemesis.run --block ext4                   # PostgreSQL on a block volume
+    python -m tests.nemesis.run --clients m1 m2 m3 m4          # kill mounts below modelled files
 
 A run checks that:
 
@@ -15,6 +16,10 @@ A run checks that:
 - the chunkservers complete all replicas by themselves, within five minutes after the last write;
 - health becomes OK, and the checks of SQLite, git, PostgreSQL and `dfs fsck` pass;
 - the file system of a block volume is clean, also in the snapshots that were taken during the faults.
+
+The clients m1 to m4 run without the others, under the faults of `faults/of_processes.py`. Their
+programs outlive the mount, and compare every read and what each crash has left with a model. m1 and
+m2 share a volume, m3 has one to itself, and m4 mounts with `--exclusive`.
 
 A seed fixes the order, the victims and the lengths of each lane's faults, but not their timing
 against the programs. The command needs root, git, xfsprogs and PostgreSQL 15.
@@ -32,9 +37,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.nemesis.clients import CLIENTS
+from tests.nemesis.clients import CLIENTS, MODELLED
 from tests.nemesis.plan import Plan
-from tests.nemesis.trial import LANES, play
+from tests.nemesis.programs.modelled import PAIR
+from tests.nemesis.trial import LANES, MODELLED_LANES, play
 from tests.support.clusters.block_checks import CHECKS
 from tests.support.clusters.localcluster import end_in_order
 from tests.support.release_trees import unpack
@@ -42,6 +48,7 @@ from tests.support.release_trees import unpack
 log = logging.getLogger(__name__)
 
 FAULTS = tuple(name for lane in LANES for name in lane.FAULTS)
+MODELLED_FAULTS = tuple(name for lane in MODELLED_LANES for name in lane.FAULTS)
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -57,18 +64,33 @@ def parse_arguments() -> argparse.Namespace:
     add("--once", action="store_true", help="stage each fault once, in order, instead")
     add("--release", metavar="COMMIT", help="test the daemons, mounts and clients of this commit")
     add("--logs", type=Path, help="the directory for logs and ledgers; default: a temporary one")
-    names = sorted(set(FAULTS))
-    add("--faults", nargs="+", choices=names, default=FAULTS, metavar="FAULT", help="%(choices)s")
+    names = sorted({*FAULTS, *MODELLED_FAULTS})
+    add("--faults", nargs="+", choices=names, metavar="FAULT", help="%(choices)s")
     add("--lengths", nargs="+", type=float, default=Plan.lengths, help="of faults, in seconds")
-    add("--clients", nargs="+", choices=CLIENTS, default=list(CLIENTS), help="see clients.py")
+    add(
+        "--clients",
+        nargs="+",
+        choices=CLIENTS | MODELLED,
+        default=list(CLIENTS),
+        help="see clients.py",
+    )
     add("--nodes", type=int, default=Plan.nodes, help="at least 3, and 4 to drain or remove one")
     add("--slowdown", type=float, default=1, help="stretch the programs' pauses and the deadlines")
     add("--out-after", default=Plan.out_after, help="30s lets the faults trigger self-healing")
     add("--block", choices=CHECKS, default="", help="put the database on such a block volume")
     options = parser.parse_args()
+    is_modelled = not MODELLED.keys().isdisjoint(options.clients)
+    clients, faults = (MODELLED, MODELLED_FAULTS) if is_modelled else (CLIENTS, FAULTS)
+    options.faults = options.faults or faults
+    if misfits := {*options.clients, *options.faults} - {*clients, *faults}:
+        parser.error(
+            f"m1 to m4 run alone, with faults of their own: omit {', '.join(sorted(misfits))}"
+        )
+    if len(set(PAIR) & set(options.clients)) == 1:
+        parser.error("the clients m1 and m2 share a volume: add the other one")
     if "failover" in options.faults and not {"d1", "d2"} <= set(options.clients):
         parser.error("the fault `failover` needs the clients d1 and d2: add them, or use --faults")
-    if not {"c1", "c2"} & set(options.clients):
+    if not is_modelled and not {"c1", "c2"} & set(options.clients):
         parser.error("only the clients c1 and c2 produce garbage: add one of them to --clients")
     return options
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.nemesis.faults.of_processes import DaemonFaults, MountFaults
 from tests.nemesis.plan import Plan
 from tests.nemesis.trial import play
 
@@ -28,11 +29,23 @@ ON_EXT4 = Plan(
     block="ext4",
 )
 ON_XFS = replace(ON_EXT4, seed=2, block="xfs")
+MODELLED = Plan(
+    seed=1,
+    faults=(*DaemonFaults.FAULTS, *MountFaults.FAULTS),
+    clients=("m1", "m2", "m3", "m4"),
+    minutes=2,
+    nodes=3,
+)
 
 
 @pytest.mark.parametrize(
     "plan",
-    [SHORT, ON_EXT4, pytest.param(ON_XFS, marks=pytest.mark.slow)],
+    [
+        SHORT,
+        ON_EXT4,
+        pytest.param(ON_XFS, marks=pytest.mark.slow),
+        pytest.param(MODELLED, marks=pytest.mark.slow, id="modelled"),
+    ],
     ids=lambda plan: plan.block or "files",
 )
 def test_nothing_is_lost_and_everything_recovers_after_overlapping_faults(plan):

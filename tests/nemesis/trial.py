@@ -18,12 +18,14 @@ from dfs.errors import DfsError
 from tests.nemesis import volumes
 from tests.nemesis.audit import Auditor
 from tests.nemesis.checks import recovery, short_paths
-from tests.nemesis.clients import ClientMachine
+from tests.nemesis.clients import MODELLED, ClientMachine
 from tests.nemesis.faults.changes import MemberChanges
 from tests.nemesis.faults.of_clients import ClientFaults
 from tests.nemesis.faults.of_nodes import NodeFaults
+from tests.nemesis.faults.of_processes import DaemonFaults, MountFaults
 from tests.nemesis.history import Kind, Ledger, Period, read_history
 from tests.nemesis.housekeeping import Housekeeper
+from tests.nemesis.modelled_client import ModelledClient
 from tests.nemesis.nodes import OPERATOR, SupervisedCluster
 from tests.nemesis.outcome import Outcome
 from tests.nemesis.plan import Plan, Timeline
@@ -34,7 +36,9 @@ from tests.support.rig.machines import Rig
 log = logging.getLogger(__name__)
 
 LANES = (NodeFaults, ClientFaults, MemberChanges)
+MODELLED_LANES = (DaemonFaults, MountFaults)
 POLL = 3  # seconds
+LISTING_AGE = 2  # seconds for which a mount may show another mount's directory as it was
 
 
 def play(plan: Plan, logs: Path) -> Outcome:
@@ -89,7 +93,10 @@ class Trial:
         self._logs = logs
         self._ledger = Ledger(logs, OPERATOR)
         self._timeline = Timeline(plan)
-        self._clients = [ClientMachine(name, cluster, plan, logs) for name in plan.clients]
+        self._clients = [
+            (ModelledClient if name in MODELLED else ClientMachine)(name, cluster, plan, logs)
+            for name in plan.clients
+        ]
         self._volumes = volumes.used_by(self._clients)
         with_snapshots = [name for name in self._volumes if name != "db" or plan.block]
         self._housekeeper = Housekeeper(cluster, self._ledger, with_snapshots)
@@ -137,13 +144,13 @@ class Trial:
             self._repeat(self._housekeeper.collect, 10 * plan.slowdown, timeline.faults_over),
             self._repeat(self._housekeeper.rotate_snapshots, 30, timeline.faults_over),
         ]
-        of_nodes, of_clients, changes = (
+        *outages, changes = (
             self._start(lane(self._cluster, self._clients, timeline, self._ledger).run)
-            for lane in LANES
+            for lane in (*MODELLED_LANES, *LANES)
         )
         end = inf if plan.minutes is None else time.monotonic() + 60 * plan.minutes
-        while time.monotonic() < end and not all(x.done() for x in (of_nodes, of_clients, changes)):
-            if of_nodes.done() and of_clients.done():  # Nothing excuses a stalled change any more.
+        while time.monotonic() < end and not all(x.done() for x in (*outages, changes)):
+            if all(x.done() for x in outages):  # Nothing excuses a stalled change any more.
                 timeline.last_fault = min(timeline.last_fault, time.monotonic())
             self._raise_errors()
             time.sleep(1)
@@ -206,6 +213,10 @@ class Trial:
     def _audit(self) -> None:
         for client in self._clients:
             client.stop_programs()
+        for client in self._clients:
+            if client.name in MODELLED:
+                time.sleep(LISTING_AGE)
+                client.audit()
         auditor = Auditor(self._cluster, self._ledger, self._plan.repair)
         auditor.check_health()
         checks = [auditor.check_keys]

@@ -6,17 +6,29 @@ from dfs.blocking import open_volume
 from tests.nemesis.clients import ClientMachine
 from tests.nemesis.history import Ledger, Period
 from tests.nemesis.nodes import SupervisedCluster
-from tests.nemesis.programs import bank, objects, pages, postgres, repository, service, spool
+from tests.nemesis.programs import (
+    bank,
+    modelled,
+    objects,
+    pages,
+    postgres,
+    repository,
+    service,
+    spool,
+)
 from tests.nemesis.programs.workplace import sync_directory
 
+MODELLED_VOLUMES = ("pair", "single", "exclusive")
 SETTINGS = {
     "shared": (),
     "apart": (),
     "db": ("--history", "none"),
     "replicated": ("--history", "none"),
     "coded": ("--history", "none", "--erasure", "2+1"),
+    **dict.fromkeys(MODELLED_VOLUMES, ("--history", "none")),
 }
 PROGRAMS = {"shared": (bank, spool, repository), "apart": (service,), "db": (postgres, pages)}
+PROGRAMS |= dict.fromkeys(MODELLED_VOLUMES, (modelled,))
 
 
 def used_by(clients: Sequence[ClientMachine]) -> list[str]:

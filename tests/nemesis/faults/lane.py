@@ -15,6 +15,7 @@ log = logging.getLogger(__name__)
 
 class Lane:
     FAULTS: tuple[str, ...]  # the names of methods; a repeated name is staged more often
+    PAUSE = (10, 30)  # the range of seconds before a fault, in a timed run
 
     def __init__(
         self,
@@ -39,7 +40,7 @@ class Lane:
             return
         while names:
             for name in random.sample(names, len(names)):
-                yield random.uniform(10, 30), name, random.getrandbits(32)
+                yield random.uniform(*cls.PAUSE), name, random.getrandbits(32)
 
     def run(self) -> None:
         for pause, name, seed in self.schedule(self._timeline.plan):

@@ -1,14 +1,6 @@
-"""Tests of the chaos harness: its oracle detects violations, and a short run passes."""
+"""The model of a program's files allows what a crash may leave, and nothing else."""
 
-import subprocess
-import sys
-from pathlib import Path
-
-import pytest
-
-from tests.support.workloads.chaosmodel import PAGE, Journal, Model
-
-SCRIPT = Path(__file__).resolve().parents[2] / "bench" / "chaos.py"
+from tests.nemesis.checks.file_model import PAGE, Journal, Model
 
 
 def made(model, path, content, *, synced=False):
@@ -130,12 +122,3 @@ def test_a_journal_keeps_every_synced_record():
     assert journal.differs_now({"j0": b"one"}) != ""
     journal.remove("j0")
     assert journal.differs_after_crash({"j0": b"one"}) == journal.differs_after_crash({}) == ""
-
-
-@pytest.mark.slow
-@pytest.mark.mount
-@pytest.mark.parametrize("mode", ["shared", "single", "exclusive"])
-def test_nothing_is_lost_while_nodes_and_mounts_die(mode):
-    command = [sys.executable, SCRIPT, "--mode", mode, "--seconds", "40", "--databases", "1"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=400, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,6 +1,6 @@
-"""A model of the allowed states of one worker's files, both now and after its mount has died.
+"""A model of the allowed states of one program's files, both now and after its mount has died.
 
-Only the worker changes its directory, one operation at a time. It announces each operation (`make`,
+Only the program changes its directory, one operation at a time. It announces each operation (`make`,
 `write`, ...), performs it, and acknowledges it (`ack`). The model keeps
 
 - the present: what every read on a living mount must return, exactly;
