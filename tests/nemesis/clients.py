@@ -49,7 +49,7 @@ EDITING = ("tree:first", "tree:second", "journal:append")
 EXCHANGING = ClientRole("pair", (), ("exchange:first", "exchange:second", "journal:append"))
 MODELLED = {
     "m1": EXCHANGING,
-    "m2": EXCHANGING,
+    "m2": EXCHANGING._replace(options=("--durable-close",)),
     "m3": ClientRole("single", (), EDITING),
     "m4": ClientRole("exclusive", ("--exclusive",), EDITING),
 }

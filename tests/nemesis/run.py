@@ -19,7 +19,7 @@ A run checks that:
 
 The clients m1 to m4 run without the others, under the faults of `faults/of_processes.py`. Their
 programs outlive the mount, and compare every read and what each crash has left with a model. m1 and
-m2 share a volume, m3 has one to itself, and m4 mounts with `--exclusive`.
+m2 (`--durable-close`) share a volume, m3 has one to itself, and m4 mounts with `--exclusive`.
 
 A seed fixes the order, the victims and the lengths of each lane's faults, but not their timing
 against the programs. The command needs root, git, xfsprogs and PostgreSQL 15.

@@ -1,5 +1,7 @@
 """The model of a program's files allows what a crash may leave, and nothing else."""
 
+import pytest
+
 from tests.nemesis.checks.file_model import PAGE, Journal, Model
 
 
@@ -41,16 +43,17 @@ def test_a_crash_may_lose_only_a_suffix_of_the_name_operations():
     assert all(model.differs_now(found) for found in [*good[:-1], *bad])
 
 
-def test_with_another_mount_a_name_is_durable_when_the_operation_returns():
-    model = Model(durable=True)
-    number = made(model, "a", b"one")
+def test_with_durable_close_a_written_file_is_durable_when_close_returns():
+    model = Model(durable_close=True)
+    number = made(model, "a", b"")
+    assert not model.close(number)
+    model.write(number, 0, b"one")
+    model.ack(synced=model.close(number))
     model.write(number, 3, b" more")  # not closed
-    model.make("b")  # in progress
+    model.make("b")
     assert model.differs_after_crash({"a": b"one"}) == ""
     assert model.differs_after_crash({"a": b"one more", "b": b""}) == ""
     assert model.differs_after_crash({"a": b""}) != ""
-    model.ack()
-    assert model.differs_after_crash({"a": b"one"}) != ""
 
 
 def test_only_unsynced_writes_may_tear_and_only_at_page_boundaries():
@@ -93,6 +96,19 @@ def test_unsynced_pages_may_persist_in_any_order():
         (old[:-1], False), (b"x" + old[1:], False), (bytes(PAGE) + new[PAGE:], False),
     ]:  # fmt: skip
         assert (model.differs_after_crash({"a": found}) == "") == fits, found[::PAGE]
+
+
+@pytest.mark.parametrize("pages", [False, True])
+def test_only_an_exclusive_mount_may_lose_a_closed_file_and_only_until_its_rename(pages):
+    model = Model(pages=pages)
+    number = made(model, "a", b"", synced=True)
+    model.write(number, 0, b"one")
+    model.close(number)
+    made(model, "b", b"two", synced=True)
+    assert (model.differs_after_crash({"a": b"", "b": b"two"}) == "") == pages
+    model.rename("a", "c")
+    assert model.differs_after_crash({"c": b"one", "b": b"two"}) == ""
+    assert model.differs_after_crash({"c": b"", "b": b"two"}) != ""
 
 
 def test_the_state_found_after_a_crash_becomes_the_new_baseline():

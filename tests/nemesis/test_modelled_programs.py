@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from contextlib import nullcontext
 from random import Random
 from types import SimpleNamespace
 
@@ -83,6 +84,18 @@ def test_the_audit_compares_a_mount_with_what_the_programs_left(place, interrupt
     found = []
     interrupt(tree.first, MountState.ENDING, audit)
     assert found[0].startswith("tree")
+
+
+@pytest.mark.parametrize("is_synced", [False, True])
+def test_a_crash_may_lose_only_an_unsynced_version(place, is_synced):
+    program = exchange.Exchanger(place, 0)
+    program.random = SimpleNamespace(randrange=lambda _: 0, random=lambda: not is_synced)
+    program.do_publish()
+    MountGate(place.home).announce(MountState.KILLED)
+    program.forget_handles()
+    (place.mount / "shared/s0").unlink()
+    with pytest.raises(AssertionError, match="was published") if is_synced else nullcontext():
+        program.do_look()
 
 
 def test_a_stale_version_and_a_second_winner_are_reported(place):

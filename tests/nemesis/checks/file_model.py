@@ -12,7 +12,8 @@ Only the program changes its directory, one operation at a time. It announces ea
 
 A write of more than a page may reach the mount in several requests, so an unsynced write may end at
 any page boundary. With `pages`, the kernel writes pages back at any time and in any order, so each
-unsynced page may come from any version.
+unsynced page may come from any version. Such a mount is exclusive: `close` flushes nothing there,
+but `rename` flushes its file.
 """
 
 from dataclasses import dataclass, field
@@ -70,10 +71,11 @@ class State:
 
 
 class Model:
-    """With `durable`, name operations and closes are durable on return. For `pages`, see above."""
+    """`durable_close` is the mount's flag of that name. For `pages`, see above."""
 
-    def __init__(self, *, durable=False, pages=False):
-        self.durable, self.pages = durable, pages
+    def __init__(self, *, durable_close=False, pages=False):
+        self.durable_close, self.pages = durable_close, pages
+        self._just_written = None  # the file of the last announcement, if that was a write
         self.files = {}
         self.states = [State({})]
         self.floor = 0  # index of the oldest state that may be found
@@ -90,6 +92,7 @@ class Model:
         return self.files[self.names[path]].content
 
     def _step(self, what, names=None, **floors):
+        self._just_written = None
         last = self.states[-1]
         floors = {int(k[1:]): v for k, v in floors.items()}
         self.states.append(
@@ -112,6 +115,8 @@ class Model:
 
     def rename(self, path, new):
         """A file or directory with all that is in it gets another name."""
+        if self.pages and self.names[path] is not None:
+            self.flush(self.names[path])
         moved = {
             new + p[len(path) :]: n
             for p, n in self.names.items()
@@ -123,6 +128,7 @@ class Model:
     def write(self, number, at, data):
         """Data is written to a file."""
         file = self.files[number]
+        self._just_written = number if data else None
         before = file.content
         after = over(before, at, data) if data else before
         long = at // PAGE != (at + len(data) - 1) // PAGE
@@ -140,8 +146,15 @@ class Model:
         file.versions += [Version(c, state) for c in (*cut, newest)]
         self._step(f"truncate {number} to {size}", **{f"f{number}": first})
 
+    def close(self, number):
+        """A file is closed. Returns whether that is a sync, which it need not be for a clean file."""
+        is_sync = self.durable_close and self._just_written == number
+        if not self.pages:
+            self.flush(number)
+        return is_sync
+
     def flush(self, number):
-        """A file is closed or synced, which flushes its earlier writes."""
+        """A file's earlier writes are flushed, as by `fsync`."""
         file = self.files[number]
         newest = len(file.versions)
         file.versions.append(Version(file.content, len(self.states) - 1))  # all of its last write
@@ -151,7 +164,7 @@ class Model:
 
     def ack(self, *, synced=False):
         """The operation has returned; `synced`: it was an fsync, of the file that was flushed."""
-        if synced or self.durable:
+        if synced:
             self.floor = len(self.states) - 1
             for number, floor in self.states[-1].floors.items():
                 file = self.files.get(number)

@@ -25,11 +25,22 @@ class Exchanger(TreeEditor):
         self.weights = self.weights | {"publish": 4, "look": 6, "lock": 3}
         self._directory = place.mount / "shared"
         self._first_slot = 4 * PAIR.index(place.ledger.machine) + 2 * number
-        # Outside dfs, all programs share the versions of each slot, and the number of the next lock.
+        # All programs share these numbers for each slot, outside dfs.
         with open(place.ledger.directory / "exchange", "a+b") as file:
-            file.truncate(4 * (2 * SLOTS + 1))
+            file.truncate(4 * (4 * SLOTS + 1))
             board = memoryview(mmap.mmap(file.fileno(), 0)).cast("i")
-        self._begun, self._published, self._next_lock = board[:SLOTS], board[SLOTS:-1], board[-1:]
+        self._begun = board[0:-1:4]  # the newest version
+        self._published = board[1:-1:4]  # the newest one that is closed and renamed
+        self._durable = board[2:-1:4]  # one that is synced, or that the other mount has seen
+        self._kills = board[3:-1:4]  # of the publisher's mount
+        self._next_lock = board[-1:]
+
+    def forget_handles(self):
+        super().forget_handles()
+        if self.is_killed():
+            for slot in (self._first_slot, self._first_slot + 1):
+                self._published[slot] = self._durable[slot]
+                self._kills[slot] += 1
 
     def do_publish(self):
         """Replace the file of an odd slot, or overwrite that of an even one within a page."""
@@ -46,6 +57,8 @@ class Exchanger(TreeEditor):
             self.call("write", os.write, fd, data)
             if self.chance(0.3):
                 self.call("fsync", os.fsync, fd)
+                if not slot % 2:
+                    self._durable[slot] = version
         finally:
             self.call("close", os.close, fd)
         if slot % 2:
@@ -55,20 +68,23 @@ class Exchanger(TreeEditor):
     def do_look(self):
         """Read any program's file, which must have at least the version published before the open."""
         slot = self.random.randrange(SLOTS)
-        least = self._published[slot]
+        kills, durable, least = self._kills[slot], self._durable[slot], self._published[slot]
         try:
             found = self.call("read", (self._directory / f"s{slot}").read_bytes)
         except FileNotFoundError:
-            assert not least, f"shared/s{slot} is missing, version {least} was published"
-            return
-        if not slot % 2 and not found:
-            assert not least, f"shared/s{slot} is empty, version {least} was published"
+            found = None
+        if self._kills[slot] != kills:  # The crash may have lost the published version.
+            least = durable
+        if found is None or not (found or slot % 2):
+            assert not least, f"shared/s{slot} is {found}, version {least} was published"
             return
         version, most = int(found[:8]), self._begun[slot]
         assert least <= version <= most, (
             f"shared/s{slot} has version {version}, not {least} to {most}"
         )
         assert set(found[8:]) <= {version % 256}, f"shared/s{slot} is torn, version {version}"
+        if slot // 4 != self._first_slot // 4:
+            self._durable[slot] = max(self._durable[slot], version)
 
     def do_lock(self):
         """Create a name exclusively. Only one program may succeed."""
@@ -78,6 +94,7 @@ class Exchanger(TreeEditor):
                 fd = self.open(self._directory / f"lock{number}", os.O_CREAT | os.O_EXCL)
             except FileExistsError:
                 claim.kind = Kind.LOSE
+            else:
+                with open(fd):
+                    self.call("fsync", os.fsync, fd)  # A crash may lose the name until then.
         self._next_lock[0] = max(self._next_lock[0], number + 1)
-        if claim.kind is Kind.WIN:
-            self.call("close", os.close, fd)

@@ -20,7 +20,7 @@ from tests.nemesis.programs.workplace import Rounds, Workplace
 
 DEATH = {errno.ENOTCONN, errno.ECONNABORTED, errno.EIO, errno.EINTR}  # errors of a killed mount
 PAIR = ("m1", "m2")  # the machines that share a volume
-EXCLUSIVE = "m4"  # the machine with the kernel's writeback cache
+DURABLE_CLOSE, EXCLUSIVE = "m2", "m4"  # the machines with these mount flags
 ROUND = 1  # seconds
 SLOW = 3  # seconds from which the summary lists a call
 

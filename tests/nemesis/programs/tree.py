@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from tests.nemesis.checks.file_model import Model, difference, differing_names
-from tests.nemesis.programs.modelled import EXCLUSIVE, PAIR, ModelledProgram, walk
+from tests.nemesis.programs.modelled import DURABLE_CLOSE, EXCLUSIVE, ModelledProgram, walk
 from tests.nemesis.programs.workplace import Rounds, Workplace
 
 SIZES = (0, 1, 10, 100, 4000, 4096, 5000, 17_000, 20_000, 70_000, 300_000)
@@ -28,7 +28,7 @@ def second(place: Workplace) -> Rounds:
 class TreeEditor(ModelledProgram):
     def __init__(self, place: Workplace, number: int) -> None:
         machine = place.ledger.machine
-        model = Model(durable=machine in PAIR, pages=machine == EXCLUSIVE)
+        model = Model(durable_close=machine == DURABLE_CLOSE, pages=machine == EXCLUSIVE)
         super().__init__(place, f"tree{number}", model, WEIGHTS)
         self.names = 0
 
@@ -71,9 +71,9 @@ class TreeEditor(ModelledProgram):
         self.model.ack(synced=True)
 
     def close(self, number, fd):
-        self.model.flush(number)
+        is_sync = self.model.close(number)
         self.call("close", os.close, fd)
-        self.model.ack()
+        self.model.ack(synced=is_sync)
 
     def sync_directory(self, path=""):
         fd = self.call("open directory", os.open, self.root / path, os.O_RDONLY | os.O_DIRECTORY)
