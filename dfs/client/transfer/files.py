@@ -14,6 +14,7 @@ import trio
 from dfs.base.codec import Buffer
 from dfs.base.throttle import BandwidthLimit
 from dfs.client.posix.attributes import fs_error
+from dfs.client.posix.namespace import Caller
 from dfs.client.posix.permission_rule import adds_readers
 from dfs.client.transfer.attributes import AttributeSync, EntryState, Surroundings
 from dfs.client.transfer.download.partial_files import NO_SPACE, make_durable
@@ -21,6 +22,7 @@ from dfs.client.transfer.download.reuse import ReusingContent, reusing
 from dfs.client.transfer.download.turns import DownloadTurns
 from dfs.client.transfer.job import SourceError, SyncJob
 from dfs.client.transfer.local import LocalTree
+from dfs.client.transfer.preserve import SET_ID, caller, preserved
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.tree import (
     MAY_BE_TORN,
@@ -272,6 +274,34 @@ class FileSync:
 
     def _notice(self, original: TreeEntry, text: str) -> None:
         self._job.observer.notice(f"{self._job.source.describe(original.path)} {text}")
+
+    async def attributes_differ(self, original: TreeEntry, copy: TreeEntry) -> bool:
+        """COMPAT(0.4): whether `copy_attributes` would change anything."""
+        present = await self._attributes.of_copy(copy)
+        return (await self._wanted(original, copy), original.mtime) != (present, copy.mtime)
+
+    async def copy_attributes(self, original: TreeEntry, copy: TreeEntry) -> None:
+        """COMPAT(0.4): give a file or directory the attributes of the original."""
+        await self._attributes.apply(original, copy, await self._wanted(original, copy))
+
+    async def make_directory(self, original: TreeEntry, slot: TreeSlot) -> TreeEntry:
+        """COMPAT(0.4): create a directory that is private until `copy_attributes` is called."""
+        return await self._job.target.mkdir(slot, 0o700, self.mode_and_owner(original, caller())[1])
+
+    def mode_and_owner(self, original: TreeEntry, owner: Caller) -> tuple[int, Caller]:
+        """COMPAT(0.4): return the mode and owner for a copy that belongs to `owner` so far."""
+        if self._job.options.preserve:
+            return preserved(original.mode, original.owner, owner)
+        return original.mode & ~SET_ID, owner
+
+    async def _wanted(self, original: TreeEntry, copy: TreeEntry) -> EntryState:
+        attributes = self._attributes
+        source = await attributes.of_original(original)
+        present = await attributes.of_copy(copy)
+        directory = await self._job.target.resolve(os.path.dirname(copy.path))
+        return attributes.wanted(
+            copy.kind, source, present, await attributes.surroundings(directory)
+        )
 
     async def _link(self, copy: TreeEntry, place: _Place) -> None:
         slot, present, _ = place
