@@ -189,12 +189,14 @@ class _Child:
 
     async def call(self, job: bytes) -> bytes:
         self._publish_urgency()
+        began = trio.current_time()
         paused_before = self._paused()
         await self._stdin.send_all(LENGTH.pack(len(job)))
         for start in range(0, len(job), _PIECE):
             await self._stdin.send_all(memoryview(job)[start : start + _PIECE])
         (length,) = LENGTH.unpack(await self._read(LENGTH.size))
-        note_job_pauses(self._paused() - paused_before)
+        # The process reports a pause when that begins, which can be after it has sent the reply.
+        note_job_pauses(min(self._paused() - paused_before, trio.current_time() - began))
         return await self._read(length)
 
     def _paused(self) -> float:

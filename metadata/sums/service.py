@@ -282,7 +282,7 @@ class SumsService:
             kept.error = e
         else:
             kept.current_at = began
-            kept.took = self._now() - began - deferral.paused
+            kept.took = max(0.0, self._now() - began - deferral.paused)
             kept.error = None
         kept.updated.set()
         kept.updated = trio.Event()

@@ -9,7 +9,7 @@ import trio
 from dfs.metadata.sums.service import SumsService
 from dfs.metadata.sums.window_use import WindowTotals
 from dfs.rpc import calls
-from dfs.system.scheduling.deferral import are_jobs_deferred
+from dfs.system.scheduling.deferral import are_jobs_deferred, note_job_pauses
 from dfs.wire.methods import sums_rpc
 
 VOLUME = bytes(16)
@@ -64,3 +64,20 @@ async def test_a_requested_update_is_deferred_only_briefly(monkeypatch):
     requested, periodic = deferred
     assert requested == (True, False)
     assert periodic == (True, True)
+
+
+async def test_pauses_that_exceed_an_update_do_not_stop_the_node(monkeypatch):
+    async def advance(*_):
+        note_job_pauses(0.25)
+        return True
+
+    mark = SimpleNamespace(marked=1, covered=1, root=b"")
+    monkeypatch.setattr(calls, "call", AsyncMock(return_value=(mark, b"")))
+    env = Mock(clock=Mock(monotonic=trio.current_time))
+    cluster = Mock(volume_replicas=lambda _: [NODE])
+    service = SumsService(env, NODE, lambda: cluster, AsyncMock(volumes=list, advance=advance))
+    with trio.move_on_after(CYCLE) as running:
+        async with trio.open_nursery() as nursery:
+            service.start(nursery)
+            await service.handlers()[sums_rpc.CLEAN.name](Mock(), (VOLUME,), memoryview(b""))
+    assert running.cancelled_caught
