@@ -95,6 +95,7 @@ async def repeat_if_starved(
     No attempt begins after `timeout` seconds.
     """
     daemons = LocalDaemons(file)
+    is_starved = False
     with sampled_deadline(timeout, daemons) as deadline:
         while True:
             began, starved = deadline.elapsed, deadline.starved
@@ -102,7 +103,9 @@ async def repeat_if_starved(
                 return await request()
             except _NO_ANSWER as e:
                 enough = max(MIN_STARVED, (deadline.elapsed - began) / 2)
-                if deadline.starved - starved < enough or not daemons():
+                was_starved, is_starved = is_starved, deadline.starved - starved >= enough
+                # A daemon that runs again first fails the requests whose timeouts have passed.
+                if not (is_starved or was_starved) or not daemons():
                     raise
                 if deadline.expired():
                     raise type(e)(f"{e}{deadline.cause()}", *e.details) from e
