@@ -1,6 +1,7 @@
 """A writer keeps the write lease beside idle sessions, and these still see what they must."""
 
 import contextlib
+import logging
 import math
 from collections import Counter
 from random import Random
@@ -13,7 +14,6 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.quotas.quota import set_limits
 from dfs.client.session.view.freshness import FRESH_SECONDS, Freshness
 from dfs.client.session.watcher import Watcher
-from dfs.cluster.map import METADATA
 from dfs.fuse.cache.validity import CacheValidity
 from dfs.fuse.callers import Requester
 from dfs.fuse.handlers.privileges import PrivilegeDropper
@@ -114,14 +114,16 @@ def test_the_mutant_whose_following_view_is_fresh_is_found(monkeypatch):
 
 
 @pytest.mark.full
-async def test_writers_that_take_turns_do_not_pass_the_lease_back_and_forth():
-    async with two_clients("rw") as (world, writer, other):
+@pytest.mark.parametrize("delay", [0, 0.137, 0.274])  # The rhythm decides which leases come first.
+async def test_writers_that_take_turns_do_not_pass_the_lease_back_and_forth(delay, caplog):
+    caplog.set_level(logging.INFO, "dfs.client.session.leases")
+    async with two_clients("rw") as (_, writer, other):
+        await trio.sleep(delay)
         for turn in range(40):
             await write_for((writer, other)[turn % 2], 2, b"%d-" % turn, think=0.3)
-        volume = writer.session.volume
-        (node,) = (node for node in world.nodes(METADATA) if node.homes.leads(volume))
-        grants = math.ceil(node.homes.find(volume).term.core.epoch / 2)
-    assert 2 <= grants <= 10
+    # The leader's epoch would also count the leases on files and subtrees.
+    grants = caplog.text.count(f"{writer.session.volume.hex()}: acquired the write lease")
+    assert 1 <= grants <= 10
 
 
 @pytest.mark.full
