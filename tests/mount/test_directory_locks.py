@@ -141,7 +141,8 @@ def test_a_lock_long_after_the_open_is_found_by_the_next_request(pair, start):
     second = start(pair[1])
     holder(start, pair[0])
     second.do("time = __import__('time'); time.sleep(1.5)")
-    second.waits_for(f"[{TOUCH} for _ in range(30)]; flock(d, LOCK_EX); (top / 'new').mkdir()")
+    # These requests outnumber `FIRST_CHECKS`, and stay below `BURST` however fast the machine is.
+    second.waits_for(f"[{TOUCH} for _ in range(10)]; flock(d, LOCK_EX); (top / 'new').mkdir()")
     time.sleep(1)
     assert not (pair[0] / "new").exists()
 

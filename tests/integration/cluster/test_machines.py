@@ -63,6 +63,12 @@ def machines(tmp_path_factory):
         yield made, base / "heard"
 
 
+def is_replaced(machine, *options):
+    """A command still succeeds while the revocation of its credential spreads among the nodes."""
+    done = machine.dfs(*options, "volume", "list", check=False)
+    return done.returncode == 1 and "was replaced" in done.stderr
+
+
 def volume_names(machine, *options):
     listed = json.loads(machine.dfs(*options, "volume", "list", "--json").stdout)
     return [volume["name"] for volume in listed]
@@ -249,7 +255,7 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     try:
         message = first.dfs("cluster", "credential", "rotate").stdout
         assert str(first.dir / "credential.pem") in message
-        wait_until(lambda: "was replaced" in laptop.refused("volume", "list"), 10, "it is void")
+        wait_until(lambda: is_replaced(laptop), 10, "it is void")
         before = len(writer.written)
         wait_until(
             lambda: len(writer.written) > before + 20,
@@ -268,7 +274,7 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     new = second.dir.parent / "operator.dfs"
     second.dfs("cluster", "credential", "rotate", "--output", new)
     assert new.stat().st_mode & 0o77 == 0
-    wait_until(lambda: "was replaced" in first.refused("volume", "list"), 10, "it is void")
+    wait_until(lambda: is_replaced(first), 10, "it is void")
     assert "v" in volume_names(laptop, "--cluster", new)
     laptop.dfs(
         "--cluster", new, "cluster", "credential", "rotate"
@@ -312,7 +318,7 @@ def test_a_planned_rotation_revokes_the_old_credential_after_its_last_user(machi
         assert "v" in volume_names(laptop, "--cluster", old)
         project(secret, first.dir / "cluster.json", new)
         first.dfs(*finish)
-        wait_until(lambda: "was replaced" in laptop.refused("--cluster", old, "volume", "list"))
+        wait_until(lambda: is_replaced(laptop, "--cluster", old))
         before = len(writer.written)
         wait_until(lambda: len(writer.written) > before + 20, 90, lambda: writer.errors)
     finally:
