@@ -4,10 +4,12 @@ An older release would quarantine paged chunks, and its recovery drops chunks be
 any other node. The directory itself must therefore refuse that release, through its `MARKER`.
 """
 
+from pathlib import Path
+
 import trio
 
 from dfs.cluster.formats import NEWEST, PAGED, PLAIN, require_known
-from dfs.daemon.datadir import lock_out_older_releases
+from dfs.daemon.datadir import MARKER, lock_out_older_releases
 from dfs.disk.real import RealDisk
 from dfs.env import Answer, Disk, RequestContext
 from dfs.wire.methods import reg_rpc
@@ -18,6 +20,9 @@ class ChunkFormatLock:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
+        # A daemon has just read the marker. A program that embeds a node needs none, and no daemon
+        # of any release accepts its directory. A marker that vanishes later is an error.
+        self._has_marker = isinstance(disk, RealDisk) and Path(disk.path(), MARKER).exists()
         self._in_use = PLAIN  # as far as this process has heard
         self._marking = trio.Lock()
 
@@ -25,8 +30,7 @@ class ChunkFormatLock:
         """Durably prepare for a format. Raises `ConfigError` if it is unknown, or disk errors."""
         require_known(number)
         async with self._marking:
-            has_marker = isinstance(self._disk, RealDisk)
-            if self._in_use < PAGED <= number and has_marker:
+            if self._in_use < PAGED <= number and self._has_marker:
                 await self._disk.run(lock_out_older_releases, self._disk)
             self._in_use = max(self._in_use, number)
 
