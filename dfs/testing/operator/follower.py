@@ -9,6 +9,7 @@ from collections import Counter
 import trio
 
 from dfs.admin import garbage_collection
+from dfs.admin.upgrade import finish_upgrade
 from dfs.client.membership import Membership
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import delete_snapshot
@@ -97,6 +98,8 @@ class AdviceFollower:
                 await Membership(cluster).change(newest, [SetWeight(name, role, float(weight))])
             case ["cluster", "cancel"]:
                 await Membership(cluster).cancel()
+            case ["cluster", "upgrade"]:
+                await finish_upgrade(cluster)
             case ["node", "workers", name, "--run", worker]:
                 daemon = self._room.daemons[name]
                 address = daemon.member.address(daemon.role)
