@@ -1,12 +1,12 @@
 """Whether a large PostgreSQL database keeps its speed, and can then be moved and restored.
 
-    .venv/bin/python tests/bench/large_database.py [--scale 340] [--periods 13] [--seconds 300]
+    .venv/bin/python tests/bench/large_database.py [--scale 340] [--periods 12] [--seconds 300]
 
-Needs root.  The machines are those of `rivals.py`, and the claim has the defaults of the class
-`dfs-db`.  The default scale gives 5 GB.  A period lasts as long as PostgreSQL's interval between
-checkpoints.  Its row has the costs of one transaction, and then the levels at its end.  Tree nodes,
-metadata and chunks are those of one node.  The first period warms up, and the script compares the
-last two periods with the two after it.
+Needs root.  The machines are those of `rivals.py`, and the claim has the defaults of its `--class`.
+The default scale gives 5 GB.  PostgreSQL begins a checkpoint in each period.  A period's row has
+the costs of one transaction, and then the levels at its end.  Tree nodes, metadata and chunks are
+those of one node.  The script then compares the last third of the periods with the middle third.
+Space can level off only after the span of the history, so `--history` should fit into a third.
 
 The client machine then loses power under load, and another one takes the volume over.  The script
 verifies the acknowledged rows, a `pg_basebackup`, and the restored copy of a dfs backup.
@@ -26,7 +26,7 @@ HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parents[1]), str(HERE)]
 
 from deployed import meters
-from deployed.claims import DATABASE
+from deployed.claims import BLOCK, DATABASE
 from deployed.dfs_cluster import Dfs
 from deployed.system import CLIENT
 
@@ -36,7 +36,9 @@ from tests.support.waiting import wait_until
 
 VOLUME = "db"
 STANDBY = "standby"
+CLAIMS = {claim.storage_class: claim for claim in (DATABASE, BLOCK)}
 TIMEOUT = 3600  # seconds for a step that reads or writes the whole database
+SHORTEST_CHECKPOINT = 30  # seconds between checkpoints that PostgreSQL accepts
 
 
 @contextlib.contextmanager
@@ -46,10 +48,10 @@ def step(name):
     print(f"{name} took {time.monotonic() - began:.0f} s.", flush=True)
 
 
-def mount(system, volume, machine):
+def mount(system, claim, volume, machine):
     """Mount a claim, and return its data directory."""
     where = system.base / f"{volume}-{machine}"
-    system.cluster.mount(volume, where, *DATABASE.mount_flags(), beside=machine)
+    system.cluster.mount(volume, where, *claim.mount_flags(), beside=machine)
     shutil.chown(where, "postgres", "postgres")
     return where / "data"
 
@@ -73,11 +75,13 @@ def run_periods(system, pg, arguments):
         transactions = int(re.search(r"actually processed: (\d+)", report)[1])
         each = meters.costs_since(before, system, transactions)
         table.add(number, {"tps": transactions / arguments.seconds} | each | meters.levels(system))
-    if arguments.periods >= 5:
-        early = mean_of(table.rows[1:3])
-        late = mean_of(table.rows[-2:])
-        ratios = {name: late[name] / (early[name] or float("nan")) for name in early}
-        table.add("Late / early", ratios)
+    if third := arguments.periods // 3:
+        middle = mean_of(table.rows[-2 * third : -third])
+        last = mean_of(table.rows[-third:])
+        ratios = {name: last[name] / (middle[name] or float("nan")) for name in middle}
+        table.add("Middle third", middle)
+        table.add("Last third", last)
+        table.add("Last / middle", ratios)
 
 
 def mean_of(rows):
@@ -122,10 +126,15 @@ def back_up_and_restore(system, pg, restored):
 
 
 def measure(system, base, arguments):
-    def server(volume, machine):
-        return Postgres(base, mount(system, volume, machine), timeout=TIMEOUT)
+    claim = CLAIMS[arguments.storage_class]
+    checkpoints = f"--checkpoint_timeout={max(arguments.seconds, SHORTEST_CHECKPOINT)}"
 
-    system.provide(VOLUME, DATABASE)
+    def server(volume, machine):
+        return Postgres(base, mount(system, claim, volume, machine), checkpoints, timeout=TIMEOUT)
+
+    system.provide(VOLUME, claim)
+    if arguments.history:
+        system.cluster.dfs("volume", "set", "--history", arguments.history, VOLUME)
     system.rig.add(STANDBY)
     with running(server(VOLUME, CLIENT).create()) as pg:
         with step("Loading"):
@@ -149,8 +158,10 @@ def main():
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--scale", type=int, default=340, help="pgbench's scale factor")
-    parser.add_argument("--periods", type=int, default=13)
+    parser.add_argument("--periods", type=int, default=12)
     parser.add_argument("--seconds", type=int, default=300, help="the length of a period")
+    parser.add_argument("--class", dest="storage_class", choices=CLAIMS, default="dfs-db")
+    parser.add_argument("--history", help="a retention policy (default: that of the class)")
     parser.add_argument("--rate", type=int, help="transactions a second (default: no limit)")
     parser.add_argument("--checkout", type=Path, default=ROOT, help="of another version of dfs")
     arguments = parser.parse_args()
