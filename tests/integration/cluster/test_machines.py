@@ -241,8 +241,8 @@ def test_a_user_can_do_only_what_was_granted(machines):
     def held_bytes():
         return json.loads(first.dfs("volume", "info", "--json", "v").stdout)["held_bytes"]
 
-    # The failed upload is an orphan. After the revocation, it would hold the quota until her
-    # session expires, because her mount could no longer say that it does not have the file open.
+    # The failed upload is an orphan. After the revocation, it would hold the quota for
+    # `REPORT_TIMEOUT`, because her mount could no longer report which files it has open.
     wait_until(lambda: held_bytes() < 100 << 20, 90, "her mount purges the failed upload")
     shutil.copy(laptop.dir.parent / "new", where / "newer")
     assert first.dfs("user", "list").stdout == "alice  v:rw keys alice/*\n"
