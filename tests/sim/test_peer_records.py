@@ -47,9 +47,9 @@ def other_volume(s, host=""):
 
 
 async def write(s):
-    """Return the seconds for so many chunks that each server has its turn as their source."""
+    """Return the seconds for two rounds of chunks, so that each server is the source of one."""
     began = trio.current_time()
-    for _ in range(4):
+    for _ in range(6):
         await s.put()
     return trio.current_time() - began
 
