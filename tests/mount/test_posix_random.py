@@ -18,6 +18,8 @@ FLAGS = (0, os.O_EXCL, os.O_TRUNC, os.O_APPEND)
 
 def program(rnd, s, steps):
     """Make a few hundred calls, with names from a small pool so that they collide."""
+    os.mkdir("inner")  # The link `../a` must not lead to a file that other tests share.
+    os.chdir("inner")
     handles = []
 
     def name():
