@@ -96,6 +96,8 @@ class Observer:
             return model.readers(self.before, old)
         final = self.originals[size]
         owners = {now[path[:depth]].permissions.uid for depth in range(len(path) + 1)}
+        if way.copies_permissions:  # A directory may admit its next owner before the chown.
+            owners |= {self.source[final[:depth]].permissions.uid for depth in range(len(final))}
         as_owners = {user for user in model.USERS if user.uid in owners}
         from_source = self._readers_of_original(now, path, final) | as_owners
         if final not in self.before or way.copies_permissions:
