@@ -22,6 +22,7 @@ from dfs.client.data.orphans import INTERVAL
 from dfs.client.data.truncation import Truncator
 from dfs.client.data.writing import commits, dirty, writeback, writebuffer
 from dfs.client.data.writing.commits import FileCommitter
+from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.data.writing.writeback import WriteBack
 from dfs.client.data.writing.writebuffer import WriteBuffer
 from dfs.client.session.commit.change_recorder import ChangeRecorder
@@ -30,7 +31,7 @@ from dfs.testing.client.fake_chunks import FakeChunks
 from dfs.volume import extents, items
 from tests.conftest import run_seeded
 from tests.property.fileoracle import Disk, Model
-from tests.support.plugins.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation, violates
 from tests.support.plugins.tiers import tiered
 from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file
 
@@ -162,15 +163,17 @@ class Crowd:
             return
         raise AssertionError(f"nothing explains {e!r}") from e
 
-    def fenced(self, held, _inos):
+    def fenced(self, discard, _inos):
         assert self.loses, "the session was lost for no reason"
         if self.fs.session.stranded is not None:
             return  # No other client writes, so every change must survive.
+        if not discard:
+            return  # Without a write lease, the next session must commit the buffered writes.
         for model in self.models:
             left = self.disk.content(model.ino)
             if all(left != c for c, _ in model.states) and model.cutting is None:
                 model.owed = model.handles > 0
-            if held and left is not None:
+            if left is not None:
                 model.check_disk(left, model.floor)
                 model.rebase(left)
 
@@ -589,6 +592,26 @@ async def test_only_writes_whose_sync_has_failed_may_end_with_the_last_handle(st
         assert b"" not in model.versions[-1]
 
 
+async def sync_after_losing_a_session_without_a_lease():
+    leader = new_leader()
+    async with filesystem(leader) as fs:
+        fs.session.set_reintegrator(None)
+        crowd = Crowd(leader, fs, random.Random(1), loses=True)
+        await crowd.open(b"a")
+        (handle,) = crowd.handles
+        model = handle.model
+        await crowd.write(handle, model, 0, b"buffered")
+        leader.fence(VOLUME, fs.session.sid)
+        await trio.sleep(0.1)
+        assert fs.session.statistics()["opens"] == 2
+        assert crowd.disk.content(model.ino) == b""
+        await crowd.fsync(handle, model)
+
+
+async def test_buffered_writes_survive_the_loss_of_a_session_without_a_lease():
+    await sync_after_losing_a_session_without_a_lease()
+
+
 @pytest.mark.slow
 @pytest.mark.sweep([1000])
 @pytest.mark.parametrize("mode", MODES)
@@ -725,3 +748,14 @@ def test_client_mutants_are_caught(monkeypatch, mutant):
     mutant(monkeypatch.setattr)
     mode, seed, violation = MUTANTS[mutant]
     expect_violation(lambda s: run_seeded(run, s, mode, seed=s), seed, violation)
+
+
+@pytest.mark.mutant
+async def test_silently_dropping_the_writes_of_a_session_without_a_lease_is_caught(monkeypatch):
+    def record_loss(self, _drop_dirty, _inos):
+        for file in list(self._dirty.files.values()):
+            self._dirty.drop(file)
+
+    monkeypatch.setattr(WriteErrors, "record_loss", record_loss)
+    with violates("check_disk: assert content in possible"):
+        await sync_after_losing_a_session_without_a_lease()
