@@ -143,6 +143,10 @@ async def test_reads_are_right_under_faults_and_return_to_lanes(seed):
     async with scene(seed, mode=("rwx", "rw")[seed % 2]) as s:
         await read_under_faults(s)
         await trio.sleep(10)
+        # An idle lane to a machine that has crashed breaks only at its next read. That server then
+        # gets no new lane for a while.
+        await s.share_of_lanes()
+        await trio.sleep(max(page_fetcher.PAUSE, page_fetcher.ROUTE_LIFETIME))
         assert await s.share_of_lanes() > 0.6
 
 
