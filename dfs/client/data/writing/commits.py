@@ -46,7 +46,7 @@ from dfs.client.data.writing.space_patience import SpacePatience
 from dfs.client.data.writing.spill import InlineSpiller
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
-from dfs.client.data.writing.write_failures import CommitInDoubt
+from dfs.client.data.writing.write_failures import UNKNOWN_VERSION, CommitInDoubt
 from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
 from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode
 from dfs.client.session.commit.commit_trace import CommitTrace
@@ -151,6 +151,14 @@ class FileCommitter:
         self._strays = strays
         self._queues = queues
         self._clock = session.cluster.clock
+        # Until the next session opens, the view still has the lost changes to these inodes.
+        self._undone: set[int] = set()
+        session.on_fenced(self._note_undone)
+        session.on_opened(self._undone.clear)
+
+    def _note_undone(self, _discard: bool, inos: set[int]) -> None:
+        if self._session.over and self._session.stranded is None:
+            self._undone.update(inos)
 
     def disable_inline(self) -> None:
         """Store all data in chunks, as encryption requires: metadata nodes can read inline data."""
@@ -315,12 +323,14 @@ class FileCommitter:
                 self._errors.discard_writes(file, str(e))
             return False
         except FsError as e:
+            file.failures.commit_failed(self._cached_version(file.ino))
             if e.errno == errno.ESTALE:
                 self._errors.record(file.ino, "the file was deleted")
                 self._dirty.drop(file)
                 raise self._errors.translate_stale(file, e) from e
             raise
         except DfsError as e:
+            file.failures.commit_failed(self._cached_version(file.ino))
             raise FsError(f"write-back of inode {file.ino:x}: {e}", e.errno) from e
         self._remove_segments(file, last)
         self._finish(file, last, began, *done)
@@ -353,9 +363,12 @@ class FileCommitter:
         return None if value is None else items.Inode.decode(value)
 
     def _cached_version(self, ino: int) -> int:
-        """The version of a file's content in the view, or -1, which matches no version."""
-        inode = self._cached_inode(ino)
-        return -1 if inode is None else inode.dataver
+        """The version of a file's content in the view, or `UNKNOWN_VERSION`.
+
+        The version of a lost change does not count, because another client's change can reuse it.
+        """
+        inode = None if ino in self._undone else self._cached_inode(ino)
+        return UNKNOWN_VERSION if inode is None else inode.dataver
 
     async def store(self, buffer: WriteBuffer) -> tuple[list[extents.Extent], int]:
         """Store a buffer in chunks; returns its extents and their oldest GC epoch."""

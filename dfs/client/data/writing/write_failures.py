@@ -9,6 +9,8 @@ from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.errors import FsError
 from dfs.volume.view import Txn
 
+UNKNOWN_VERSION = -1  # matches no `Inode.dataver`
+
 
 class WriteFate(Enum):
     """What may still become of the buffered writes of a file."""
@@ -36,7 +38,8 @@ class WriteFailures:
     | method              | `fate`                 | other fields                                  |
     |---------------------|------------------------|-----------------------------------------------|
     | `commit_began`      |                        | sets `base_version`, unless it is set         |
-    | `changed_here`      |                        | advances `base_version`, if it is set         |
+    | `commit_failed`     |                        | replaces an unknown `base_version` of COMMIT  |
+    | `changed_here`      |                        | advances `base_version`, if it is known       |
     | `write_back_failed` |                        | sets `error`, unless it is set                |
     | `refuse_write`      |                        | clears `error`                                |
     | `guard`             | COMMIT to GUARDED (1)  | clears `range_check`                          |
@@ -79,9 +82,17 @@ class WriteFailures:
         if self.base_version is None:
             self.base_version = version
 
+    def commit_failed(self, version: int) -> None:
+        """Record the version at the end of an attempt, if it was unknown at the beginning.
+
+        No call has reported a failure yet, so the writes still race with every change up to now.
+        """
+        if self.base_version == UNKNOWN_VERSION and self.fate is WriteFate.COMMIT:
+            self.base_version = version
+
     def changed_here(self) -> None:
         """Record that this client has changed the content, and has left writes buffered."""
-        if self.base_version is not None:
+        if self.base_version is not None and self.base_version != UNKNOWN_VERSION:
             self.base_version += 1
 
     def write_back_failed(self, error: FsError) -> None:

@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.writing.write_failures import WriteFailures, WriteFate
 from dfs.errors import FsError
-from tests.unit.client.support import filesystem, new_leader, read_file, write_file
+from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file, write_file
 
 LARGE = 20_000  # bytes that need a chunk
 FLOCK = LockSpec(1, flock=True)
@@ -297,3 +298,47 @@ def test_the_released_members_of_an_open_file_reach_the_same_state():
     assert file.failures.base_version == 4
     file.forget_failures()
     assert file.base_version is None
+
+
+@pytest.mark.parametrize("has_rival", [False, True])
+async def test_the_version_of_a_lost_change_guards_no_later_write(has_rival):
+    """The view keeps a lost change until the next session opens. A rival can reuse its version."""
+    leader = new_leader()
+    leader.delegates = True
+    async with filesystem(leader, delegate=True, flush=False) as fs:
+        fs.session.set_reintegrator(None)
+        attr, handle = await fs.create(ROOT_INO, b"f", 0o644)
+        await fs.write(handle, 0, b"old")
+        await fs.fsync(handle)
+        await trio.sleep(1)
+        fs.rpc.lose_request = 1.0
+        await fs.write(handle, 0, b"lost")
+        await fs.flush(handle)
+        fs.session._state.lose("the leader has revoked its lease")
+        leader.revoke(VOLUME)
+        leader.chunks.broken = True
+        leader.chunks.delay = 20
+        with pytest.raises(FsError, match="the session was lost"):
+            await fs.write(handle, 0, b"refused")
+        await fs.write(handle, 0, b"w" * LARGE)
+
+        async def reconnect():
+            await trio.sleep(1)
+            fs.rpc.lose_request = 0.0
+
+        async with trio.open_nursery() as nursery:
+            if not has_rival:
+                nursery.start_soon(reconnect)
+            with pytest.raises(FsError):
+                await fs.fsync(handle)
+        leader.chunks.broken = False
+        leader.chunks.delay = 0.001
+        if has_rival:
+            async with filesystem(leader, seed=1) as rival:
+                theirs = await rival.open(attr.ino, writable=True)
+                await rival.write(theirs, 0, b"new")
+                await rival.fsync(theirs)
+            fs.rpc.lose_request = 0.0
+        await trio.sleep(120)
+        async with filesystem(leader, seed=2, mode="ro") as reader:
+            assert await read_file(reader, attr.ino) == (b"new" if has_rival else b"w" * LARGE)
