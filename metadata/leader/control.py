@@ -171,6 +171,8 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
     if refused := eviction.refusal_of_return(core, request):
         return ControlPlan(refused)
     sid = core.nonces.get(request.nonce)
+    if sid is None and request.nonce in core.spent_nonces:  # final, so it needs no confirmation
+        return ControlPlan(Fenced("the session with this nonce has ended: open another one"))
     is_short_nonce = entries.knows_oplocks(request.nonce)  # Such a nonce has only 40 random bits.
     if is_short_nonce and sid is not None and not core.sessions[sid].has_label(request.name):
         return ControlPlan(Fenced("another client has chosen the same session nonce: try again"))

@@ -40,7 +40,7 @@ from collections.abc import Callable, Iterable
 from dfs.base.gc_epochs import CYCLE_BASE, gc_cycle_of
 from dfs.base.ids import NO_SESSION, SessionId
 from dfs.errors import Corrupt, DfsError, InvalidArgument, Outdated
-from dfs.metadata.leader.clients import final_commits
+from dfs.metadata.leader.clients import final_commits, spent_nonces
 from dfs.metadata.leader.clients.exclusion import conflicting
 from dfs.metadata.leader.commit.batches import (
     Answer,
@@ -130,6 +130,7 @@ class LeaderCore:
         self.sessions: dict[SessionId, SessionRecord] = {}
         self.absences = absences.ClientAbsences()
         self.final_commits = final_commits.FinalCommits()
+        self.spent_nonces = spent_nonces.SpentNonces()
         self.writers_known_after = 0  # see `dfs.volume.grants.evictions`
         self.leases = LeaseTable()
         self.sums = DirectorySums(self.leases)
@@ -289,11 +290,13 @@ class LeaderCore:
             self.leases.restore(self.seq, state.params, state.epoch, state.holder)
             self.absences.restore(self.seq, state.params)
             self.final_commits.restore(self.seq, state.params)
+            self.spent_nonces.restore(state.params)
             self.writers_known_after = evictions.writers_known_after(state.params, self.seq)
             params = state.params.copy()
             params.pop(evictions.WRITERS_CHECKED, None)
             params.pop(absences.PARAMETER, None)
             params.pop(final_commits.PARAMETER, None)
+            params.pop(spent_nonces.PARAMETER, None)
             params.pop(leases.PARAMETER, None)
             self._set_gc_cycle(params.get("round", 0), params)
             self.evicted = evictions.evicted_sessions(params)
@@ -363,6 +366,7 @@ class LeaderCore:
             session = self.sessions.pop(sid, None)
             if session is not None:
                 self.nonces.pop(session.nonce, None)
+                self.spent_nonces.apply_close(session)
                 if self._is_of_exclusive_client(session):
                     self.final_commits.add(session)
                 self.deletion = (
@@ -671,6 +675,7 @@ class LeaderCore:
         params = self.leases.save(self.seq + 1, params)
         params = self.absences.save(self.seq + 1, params)
         params = self.final_commits.save(self.seq + 1, params)
+        params = self.spent_nonces.save(params)
         params = evictions.with_writers_checked(params, self.seq + 1, self.writers_known_after)
         sessions = [*self.sessions.values(), *self.absences.placeholders.values()]
         state = ControlState(params, sessions, self.epoch, self.holder, tree_bytes)

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from dfs.base.ids import SessionId
+from dfs.metadata.leader.clients.spent_nonces import SpentNonces
 from dfs.metadata.leader.commit.requests import Mark, Open
 from dfs.metadata.leader.leases.grant_paths import GrantPaths
 from dfs.metadata.leader.locking.absences import ClientAbsences
@@ -25,6 +26,7 @@ class CoreView(Protocol):
     sessions: dict[SessionId, SessionRecord]
     absences: ClientAbsences
     nonces: dict[bytes, SessionId]
+    spent_nonces: SpentNonces
     deletion: SessionRecord | None
 
     @property

@@ -76,6 +76,7 @@ class VolumeParams(_OtherKeys, total=False):
     writers_checked: tuple[int, int]  # only in checkpoints; `grants/evictions.py`
     writers_known_after: int  # only in the reply to an exclusive open; likewise
     ended_exclusive: tuple[int, tuple[FinalCommitFields, ...]]  # `FinalCommits.save`
+    spent_nonces: tuple[bytes, ...]  # only in checkpoints; `SpentNonces.save`
     final_commits: tuple[FinalCommitFields, ...]  # only in the reply to an exclusive open
 
 

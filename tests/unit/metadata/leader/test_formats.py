@@ -12,6 +12,7 @@ import pytest
 
 from dfs.base.codec import unpack
 from dfs.errors import Corrupt
+from dfs.metadata.leader.clients.spent_nonces import SpentNonces
 from dfs.metadata.leader.locking.absences import placeholder_of
 from dfs.metadata.leader.sessions import ControlState, SessionRecord
 from dfs.metadata.leader.view.tail import kind_of
@@ -130,11 +131,20 @@ def test_entries_say_which_sessions_end():
     }
 
 
-def test_the_leader_writes_and_applies_every_type_of_entry_as_release_0_6_does():
+def test_the_leader_writes_and_applies_every_type_of_entry_as_release_0_6_does(monkeypatch):
+    # Checkpoints have gained one parameter since, which the next test covers.
+    monkeypatch.setattr(SpentNonces, "save", lambda _self, params: params)
     recorded = GOLDEN.with_name("leader-journal-v1.txt").read_text().splitlines()
     assert list(golden_journal.lines()) == recorded
     written = {type(unpack_entry(bytes.fromhex(line.split()[1]))) for line in recorded}
     assert written == set(get_args(KnownEntry)) - {GenesisEntry}
+
+
+def test_a_checkpoint_stores_the_nonces_of_ended_sessions_with_commits():
+    written = dict(line.split()[:2] for line in golden_journal.lines())
+    checkpoint = unpack_entry(bytes.fromhex(written["Checkpoint"]))
+    params = ControlState.decode(checkpoint.control).params
+    assert params["spent_nonces"] == (golden_journal.nonce(21),)
 
 
 def test_a_new_journal_begins_with_the_golden_genesis():

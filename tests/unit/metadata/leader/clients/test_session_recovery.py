@@ -12,6 +12,7 @@ import trio
 
 from dfs.errors import Fenced, InUse, InvalidArgument
 from dfs.metadata.leader.clients.exclusion import Excluded
+from dfs.metadata.leader.clients.spent_nonces import MAX_SPENT_NONCES
 from dfs.metadata.leader.commit.requests import Checkpoint, Close, Delete, GrantLease, Open, Succeed
 from dfs.metadata.leader.leases.write_lease import Delegated
 from dfs.metadata.leader.sessions import MAX_PREDECESSORS
@@ -109,6 +110,40 @@ def test_closed_sessions_have_no_recorded_outcome():
     assert j.ask(Succeed(sid=7, nonce=b"2")) == ()
     assert j.ask(Succeed(sid=2, nonce=b"2")) == ()
     assert j.core.sessions.keys() == {2}
+
+
+@pytest.mark.parametrize("leader", ["same", "from the journal", "from a checkpoint"])
+@pytest.mark.parametrize("ending", ["succession", "expiry"])
+def test_a_late_open_of_an_ended_session_does_not_hide_its_last_commit(ending, leader):
+    j = Journal(sessions=1)
+    seq, _ = j.commit(txn(put(7)), sid=1, no=1, base=0)
+    j.ask(open_successor(2, b"1"))
+    j.ask(Succeed(sid=2, nonce=b"1") if ending == "succession" else Close(sids=(1,)))
+    if leader == "from the journal":
+        j.core = j.again()
+    elif leader == "from a checkpoint":
+        j.ask(Checkpoint(covered=j.core.seq, root=b"r", tree_bytes=0))
+        rebuilt = j.again(j.core.covered)
+        assert rebuilt.params == j.core.params
+        j.core = rebuilt
+    late = j.ask(Open(sid=3, mode="rw", nonce=b"1", name=""))
+    assert j.ask(Succeed(sid=2, nonce=b"1")) in ((), LastCommit(no=1, seq=seq, verdicts=(True,)))
+    assert isinstance(late, Fenced)
+
+
+def test_a_resent_open_succeeds_if_its_session_has_ended_without_a_commit():
+    j = Journal(sessions=1)
+    j.ask(Close(sids=(1,)))
+    assert j.ask(Open(sid=2, mode="rw", nonce=b"1", name="")) == 2
+
+
+def test_only_the_newest_spent_nonces_are_kept():
+    j = Journal(sessions=MAX_SPENT_NONCES + 1)
+    for sid in list(j.core.sessions):
+        j.commit(txn(put(sid)), sid=sid, no=1, base=j.core.seq)
+        j.ask(Close(sids=(sid,)))
+    assert b"1" not in j.core.spent_nonces
+    assert b"2" in j.core.spent_nonces
 
 
 def test_no_session_is_recovered_on_a_deleted_volume():
