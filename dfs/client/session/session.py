@@ -831,6 +831,11 @@ class Session(OldSessionNames):
         return self._pending.volatile_inodes()
 
     @property
+    def lost_contents(self) -> set[int]:
+        """The files whose content had volatile changes when the last session was lost."""
+        return self._pending.lost_contents
+
+    @property
     def seconds_since_sync(self) -> float:
         """Seconds since a caller last had to wait for durability."""
         return self._clock.monotonic() - self._committer.synced_at

@@ -151,14 +151,14 @@ class FileCommitter:
         self._strays = strays
         self._queues = queues
         self._clock = session.cluster.clock
-        # Until the next session opens, the view still has the lost changes to these inodes.
+        # Until the next session opens, the view still has the lost content of these files.
         self._undone: set[int] = set()
         session.on_fenced(self._note_undone)
         session.on_opened(self._undone.clear)
 
-    def _note_undone(self, _discard: bool, inos: set[int]) -> None:
+    def _note_undone(self, _discard: bool, _inos: set[int]) -> None:
         if self._session.over and self._session.stranded is None:
-            self._undone.update(inos)
+            self._undone.update(self._session.lost_contents)
 
     def disable_inline(self) -> None:
         """Store all data in chunks, as encryption requires: metadata nodes can read inline data."""
@@ -290,7 +290,7 @@ class FileCommitter:
         `then` runs at the end of the last transaction.
         """
         if file.buffer and file.failures.base_version is None:
-            file.failures.commit_began(self._cached_version(file.ino))
+            self._note_base(file)
         if file.failures.in_doubt is not None:
             await self._resolve_doubt(file, file.failures.in_doubt)
         if not file.buffer:
@@ -352,8 +352,12 @@ class FileCommitter:
 
     def guard(self, file: OpenFile) -> None:
         """Let the file's writes be committed only on top of the content that the view has."""
-        file.failures.commit_began(self._cached_version(file.ino))
+        self._note_base(file)
         self._dirty.guard(file)
+
+    def _note_base(self, file: OpenFile) -> None:
+        presumed = self._cached_inode(file.ino) if file.ino in self._undone else None
+        file.failures.commit_began(self._cached_version(file.ino), presumed)
 
     def _cached_inode(self, ino: int) -> items.Inode | None:
         try:
@@ -495,6 +499,7 @@ class FileCommitter:
                 raise _Dropped("the written data was discarded", errno.EIO)
             inode = get_inode(txn, ino)
             placed = new
+            file.failures.confirm_base(inode)
             if not file.failures.admit(txn, inode.dataver):
                 why = "their commit had failed, and another client has changed the file since"
                 raise _Superseded(why, errno.EIO)

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from dfs.client.data.writing.writebuffer import DirtySegment
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.errors import FsError
+from dfs.volume.items import Inode
 from dfs.volume.view import Txn
 
 UNKNOWN_VERSION = -1  # matches no `Inode.dataver`
@@ -38,6 +39,7 @@ class WriteFailures:
     | method              | `fate`                 | other fields                                  |
     |---------------------|------------------------|-----------------------------------------------|
     | `commit_began`      |                        | sets `base_version`, unless it is set         |
+    | `confirm_base`      |                        | replaces an unknown `base_version`            |
     | `commit_failed`     |                        | replaces an unknown `base_version` of COMMIT  |
     | `changed_here`      |                        | advances `base_version`, if it is known       |
     | `write_back_failed` |                        | sets `error`, unless it is set                |
@@ -65,22 +67,30 @@ class WriteFailures:
     """
 
     __slots__ = (
-        "base_version", "error", "failure_known", "fate", "in_doubt", "overdraft", "range_check",
+        "base_version", "error", "failure_known", "fate", "in_doubt", "overdraft", "presumed_base",
+        "range_check",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.fate = WriteFate.COMMIT
         self.base_version: int | None = None  # `Inode.dataver` when the unfinished commits began
+        self.presumed_base: Inode | None = None  # what the view had, if that version is unknown
         self.error: FsError | None = None  # of a background commit; it refuses the next write
         self.failure_known = False  # A call has failed because these writes were not committed.
         self.in_doubt: CommitInDoubt | None = None
         self.overdraft: FsError | None = None  # of cached pages that were stored without room
         self.range_check: Callable[[Txn], bool] | None = None  # See `narrow_guard`.
 
-    def commit_began(self, version: int) -> None:
+    def commit_began(self, version: int, presumed: Inode | None = None) -> None:
         """Record an attempt to commit the writes on top of this version of the content."""
         if self.base_version is None:
             self.base_version = version
+            self.presumed_base = presumed
+
+    def confirm_base(self, inode: Inode) -> None:
+        """Learn an unknown version, if the change that seemed lost has reached the journal."""
+        if self.base_version == UNKNOWN_VERSION and inode == self.presumed_base:
+            self.base_version = inode.dataver
 
     def commit_failed(self, version: int) -> None:
         """Record the version at the end of an attempt, if it was unknown at the beginning.
@@ -166,6 +176,7 @@ class WriteFailures:
         self.failure_known = False
         self.fate = WriteFate.COMMIT
         self.base_version = None
+        self.presumed_base = None
         self.range_check = None
 
     def writes_dropped(self) -> None:

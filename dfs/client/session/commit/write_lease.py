@@ -18,7 +18,7 @@ been replaced. If such a batch is full, operations wait instead of beginning the
 """
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 from itertools import takewhile
 from typing import TYPE_CHECKING
@@ -46,7 +46,7 @@ from dfs.volume.effects import (
     patched,
 )
 from dfs.volume.grants.sharing import Sums, directory_changes
-from dfs.volume.items import EXTENT, USAGE_KEY, decode_extent
+from dfs.volume.items import EXTENT, F_DATAVER, INODE, USAGE_KEY, decode_extent, inode_fields
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.validation import MAX_EFFECTS
 from dfs.volume.view import Tally, View
@@ -80,6 +80,19 @@ PER_ITEM = 48  # estimated bytes of a range, or of an item without its value
 def inodes_of(keys: Iterable[bytes]) -> set[int]:
     """The inodes that these keys change. A change of extents alone leaves the content the same."""
     return {int.from_bytes(key[:8], "big") for key in keys if key[TYPE_BYTE] != EXTENT}
+
+
+def _rewritten(txn: LocalTxn) -> Iterator[bytes]:
+    """The INODE keys whose `dataver` the transaction may have changed."""
+    for key, value in txn.changes.items():
+        if key[TYPE_BYTE] == INODE:
+            before = txn.seen.get(key)
+            if not (before and value) or _dataver(before) != _dataver(value):
+                yield key
+
+
+def _dataver(value: bytes) -> int:
+    return inode_fields(value)[F_DATAVER]
 
 
 class WriteLeaseKind(Enum):
@@ -163,8 +176,8 @@ class WriteLease:
 
     __slots__ = (
         "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
-        "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight",
-        "last_durable", "last_journaled", "last_op", "last_sent", "lease_kind", "pace",
+        "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight", "last_durable",
+        "last_journaled", "last_op", "last_sent", "lease_kind", "lost_contents", "pace",
         "pending_bytes", "recorder", "retained_bytes", "slack", "staged", "sync_waiters",
         "volatile", "volatile_bytes", "volatile_oldest",
     )  # fmt: skip
@@ -187,6 +200,7 @@ class WriteLease:
         self.last_op = self.last_sent = self.last_durable = self.last_journaled = 0
         self.sync_waiters: deque[tuple[int, SyncCallback]] = deque()  # by the awaited operation
         self.volatile: deque[StrandedOperation] = deque()
+        self.lost_contents: set[int] = set()  # the inodes of the last `lose` with a new `dataver`
         self.volatile_bytes = 0
         self.volatile_oldest = 0  # a lower bound for the GC epochs of their chunks, or 0
         self._last_op_with_chunk = 0
@@ -260,6 +274,7 @@ class WriteLease:
         Without an `error` the changes are stranded, and waiters go on to wait for reintegration.
         """
         lost = self.volatile_inodes()
+        self.lost_contents = inodes_of(key for op in self.volatile for key in _rewritten(op.txn))
         for batch in self.batches:
             self._release_chunks(batch)
             for waiter in batch.waiters:

@@ -300,8 +300,8 @@ def test_the_released_members_of_an_open_file_reach_the_same_state():
     assert file.base_version is None
 
 
-@pytest.mark.parametrize("has_rival", [False, True])
-async def test_the_version_of_a_lost_change_guards_no_later_write(has_rival):
+@pytest.mark.parametrize("case", ["reconnects", "was journaled", "has a rival"])
+async def test_the_version_of_a_lost_change_guards_no_later_write(case):
     """The view keeps a lost change until the next session opens. A rival can reuse its version."""
     leader = new_leader()
     leader.delegates = True
@@ -311,9 +311,13 @@ async def test_the_version_of_a_lost_change_guards_no_later_write(has_rival):
         await fs.write(handle, 0, b"old")
         await fs.fsync(handle)
         await trio.sleep(1)
-        fs.rpc.lose_request = 1.0
+        fs.rpc.lose_answer = 1.0
+        fs.rpc.lose_request = float(case != "was journaled")
         await fs.write(handle, 0, b"lost")
         await fs.flush(handle)
+        await trio.sleep(0.2)
+        fs.rpc.lose_answer = 0.0
+        fs.rpc.lose_request = 1.0
         fs.session._state.lose("the leader has revoked its lease")
         leader.revoke(VOLUME)
         leader.chunks.broken = True
@@ -327,18 +331,19 @@ async def test_the_version_of_a_lost_change_guards_no_later_write(has_rival):
             fs.rpc.lose_request = 0.0
 
         async with trio.open_nursery() as nursery:
-            if not has_rival:
+            if case == "reconnects":
                 nursery.start_soon(reconnect)
             with pytest.raises(FsError):
                 await fs.fsync(handle)
         leader.chunks.broken = False
         leader.chunks.delay = 0.001
-        if has_rival:
+        if case == "has a rival":
             async with filesystem(leader, seed=1) as rival:
                 theirs = await rival.open(attr.ino, writable=True)
                 await rival.write(theirs, 0, b"new")
                 await rival.fsync(theirs)
-            fs.rpc.lose_request = 0.0
+        fs.rpc.lose_request = 0.0
         await trio.sleep(120)
         async with filesystem(leader, seed=2, mode="ro") as reader:
-            assert await read_file(reader, attr.ino) == (b"new" if has_rival else b"w" * LARGE)
+            expected = b"new" if case == "has a rival" else b"w" * LARGE
+            assert await read_file(reader, attr.ino) == expected
