@@ -9,6 +9,7 @@ volume's *minimum*.
 
 import heapq
 import re
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple
@@ -203,10 +204,22 @@ class ThinnedPeriod(NamedTuple):
         """The end of the last gap among these restore points that the policy forbids, or 0."""
         marks = [self.start, *(time for time in times if self.start < time < self.end), self.end]
         for start, end in reversed([*pairwise(marks)]):
-            has_older = bool(times) and times[0] <= start
-            if any(now - end < span and end - start > step * has_older for step, span in tiers):
+            steps = (step for step, span in tiers if now - end < span)
+            if any(_is_forbidden_gap(times, start, end, step) for step in steps):
                 return end
         return 0
+
+
+def _is_forbidden_gap(times: Sequence[int], start: int, end: int, step: int) -> bool:
+    """Whether a moment from `start` to `end` may select a state that is more than a step old."""
+    older = bisect_right(times, start)
+    if not older:
+        return end > start
+    selected = times[older - 1]
+    # The policy expires the restore points between two that are at most a step apart. The selected
+    # state may then have ended long before `start`, so the gap counts from its own date.
+    current_until = selected if start - selected <= step else start
+    return end - current_until > step
 
 
 def least_useful(times: Sequence[int], now: int, count: int) -> list[int]:

@@ -99,3 +99,17 @@ def test_a_gap_is_a_shortfall_only_for_a_tier_with_a_shorter_step():
     assert lost_minutes.complete_since(times, D + 2 * H, tiers) == 0
     assert lost_minutes.complete_since(times[1:], D + 2 * H, tiers) == D + 10 * M
     assert ThinnedPeriod().complete_since(times, D + H, tiers) == 0
+
+
+def test_a_gap_includes_the_restore_points_that_the_policy_expired_just_before_it():
+    tiers = parse("1d:30d")
+    times = [D + 2 * H, D + 3 * H, 2 * D + H, 2 * D + 20 * H]
+    assert surplus(times, 9 * D, tiers) == [1]
+    first, _, expired_early, last = times
+    thinned = ThinnedPeriod(expired_early, last)
+    assert thinned.complete_since([first, last], 9 * D, tiers) == last
+
+
+def test_a_gap_does_not_include_the_idle_time_before_it():
+    thinned = ThinnedPeriod(5 * D, 5 * D + 20 * H)
+    assert thinned.complete_since([D, thinned.end], 9 * D, parse("1d:30d")) == 0
