@@ -19,6 +19,7 @@ COVERING = [
     128,  # A metadata disk and a chunk disk die.
     257,  # Another program fills a disk, and the collector's clock is wrong.
     267,  # A backup and a disk decay.
+    296564562,  # Writes to both volumes wait for space before the operator runs a command.
 ]
 SEEDS = [*dict.fromkeys([*COVERING, *range(len(PAIRS)), *range(64, 128, 3), *range(192, 320, 5)])]
 

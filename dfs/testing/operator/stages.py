@@ -65,6 +65,7 @@ class OperatorRun:
         self._room = room
         self._data = data
         self._random = random
+        self._blocked = 0.0  # seconds spent on writes that health had said would fail
 
     async def health(self) -> ClusterReport:
         report = await ClusterMonitor(self._room.connect("health")).poll()
@@ -126,7 +127,8 @@ class OperatorRun:
                 await self._compare(report, check_lists=only_losses or done)
             if done:
                 return
-            elapsed = trio.current_time() - began
+            # A write waits for space on a full disk, and the operator runs no command meanwhile.
+            elapsed = trio.current_time() - began - self._blocked
             assert elapsed < DEADLINE, f"O3: the advice does not end {alarms or 'a change'}"
             self._room.repair_rate = 0.0
             await operator.follow(report, may_delete=only_losses)
@@ -147,7 +149,10 @@ class OperatorRun:
                 f"O1: {name} is called {health.state}, but {own[0]} cannot be read"
             )
             assert not (current and health.readable), f"O1: {current[0]} is called readable"
+            began = trio.current_time()
             wrote = await self._data.can_write(name, WRITES if health.writable is False else 1)
+            if health.writable is False and not wrote:
+                self._blocked += trio.current_time() - began
             assert wrote or not health.writable, f"O1: {name} is called writable, but is not"
             if (
                 wrote
