@@ -69,7 +69,7 @@ ANSWER = 30.0  # seconds for any reply from its replicas
 VOLUMES = 16  # asked at once
 PAGE = 1000  # names in one request
 REQUEST = 30.0  # seconds for one
-DAY = 24 * 3600 * 10**9  # grace period in ns of never referenced objects, unless space is low
+DAY = 24 * 3600 * 10**9  # grace period in ns of never referenced chunks, unless space is low
 SPREAD = 60.0  # seconds that rate-limited deletion may take in one cycle
 MAX_SCALE = 32  # times the usual time limits, while trees change faster than they are counted
 
@@ -607,18 +607,19 @@ class GcCycle:
     def _due(self, row: Garbage) -> bool:
         """Whether a piece of garbage may be deleted in this cycle.
 
-        Nothing that may belong to a blocked family is due. An object that a tree once referenced
-        (`released`) is due at once. Any other may still await its commit, and has a day of grace
-        unless the cycle is in a hurry.
+        Nothing that may belong to a blocked family is due. A chunk that no counted tree has ever
+        referenced may still await its commit, and has a day of grace unless the cycle is in a
+        hurry. A tree node needs none: its writer has the content, and stores it again if a cycle
+        intervenes.
         """
         if self._blocked and (
             row.kind == table.NODE or not row.family or row.family in self._blocked
         ):
             return False
-        if row.kind == table.NODE and row.family in self._limits.lagging:
-            return False
+        if row.kind == table.NODE:
+            return row.family not in self._limits.lagging
         hurry = self._urgent or self._needs_space
-        released = not row.since or (row.kind == table.NODE and bool(row.family))
+        released = not row.since
         return released or hurry or self._expiry_time() - row.since > DAY
 
     async def _is_watched(self, ready: set[GcServer]) -> bool:

@@ -18,10 +18,10 @@ def server_pids(system):
     return [pid for machine in system.servers for pid in machine.pids()]
 
 
-def metrics(system):
-    """The metrics of the first node, which has a replica of everything, summed over their labels."""
+def metrics(system, number=0):
+    """The metrics of one node, which has a replica of everything, summed over their labels."""
     found = Counter()
-    machine = system.servers[0]
+    machine = system.servers[number]
     for log in (system.cluster.dir / "log").glob(f"{machine.name}-*.log"):
         address = re.findall(r"metrics at http://(\S+)/", log.read_text())[-1]
         with machine.entered(), contextlib.closing(http.client.HTTPConnection(address)) as link:
@@ -55,13 +55,15 @@ def levels(system):
     """The amounts that must level off."""
     mount = _held_by(system.rig[CLIENT].pids())
     servers = _held_by(server_pids(system))
-    node = metrics(system)
+    nodes = [metrics(system, number) for number in range(len(system.servers))]
+    node = nodes[0]
     return {
         "Mount, MiB": mount["memory"] / MIB,
         "Servers, MiB": servers["memory"] / MIB,
         "Descriptors": mount["descriptors"] + servers["descriptors"],
         "Metadata, MiB": (node["lsm_bytes"] + node["lsm_memtable_bytes"]) / MIB,
         "Chunks, MiB": node["chunks_bytes"] / MIB,
+        "Garbage, MiB": sum(each["gc_garbage_bytes"] for each in nodes) / MIB,
     }
 
 

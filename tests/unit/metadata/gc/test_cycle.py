@@ -113,6 +113,21 @@ async def test_chunks_of_a_killed_put_are_kept_for_a_day_unless_space_is_needed(
         assert (sum(gc.chunks()), report.deleted) == (0, 1)
 
 
+async def test_checkpoints_between_two_cycles_leave_no_tree_nodes_behind():
+    async with gc_cluster() as gc, gc.world.filesystem(gc.world.connect("c"), "v") as fs:
+        await gc.write(fs, b"kept")
+        await gc.round(5)
+        before = gc.blobs()
+        for number in range(10):
+            await gc.write(fs, b"passing", size=1 + number)
+            await force_checkpoint(gc.cluster, fs.session.volume, entries.BARRIER)
+            await gc.remove(fs, b"passing")
+        assert min(gc.blobs()) >= max(before) + 10
+        await gc.round(5)
+        assert max(gc.blobs()) <= max(before) + 1  # The volume's previous tree is still a root.
+        assert await gc.read(fs, b"kept") == gc.data[b"kept"]
+
+
 @pytest.mark.full
 async def test_a_deleted_volume_leaves_nothing():
     async with gc_cluster(history="10s:1h") as gc:
