@@ -730,6 +730,10 @@ class Session(OldSessionNames):
             return trace.nonce == nonce and bool(trace.result_from(last))
         return bool(trace.committed)
 
+    def tally_view(self) -> None:
+        """Apply the `Tally` of each transaction that the view has got ahead of its caller."""
+        self._transactions.tally_early(self.is_in_view)
+
     async def outcome(self, sent: CommitTrace) -> bool | None:
         """Whether a transaction took effect whose reply was lost; None if that cannot be known.
 

@@ -161,6 +161,10 @@ class UsageEstimate:
 
     def of(self, directory: int, txn: Txn | None = None) -> HeldTotals:
         """Return the usage, including what a transaction has counted so far."""
+        if self.failing:
+            # The view can get a commit before the reply does. Without sums, its new holes would
+            # then count as data, and the holes that it has filled would not count at all.
+            self._session.tally_view()
         found = self._sums.get(directory, _NOTHING).plus(self._own.total.get(directory, _NOTHING))
         if txn is not None and isinstance(txn.tally, _TxnGrowth):
             return found.plus(txn.tally.growth.get(directory, _NOTHING))

@@ -22,7 +22,7 @@ from dfs.errors import DfsError, FsError, Outdated
 from dfs.volume import items
 from dfs.volume.trees.tree import Missing
 from dfs.volume.validation import sets_limits
-from dfs.volume.view import Txn
+from dfs.volume.view import Tally, Txn
 
 T = TypeVar("T")
 Change = tuple[bytes, bytes | None]  # a key and its new value; None deletes the key
@@ -50,6 +50,7 @@ class TransactionRunner:
         self._freshness = state.freshness
         self._pending = state.pending
         self._own_leases = state.own_leases
+        self._untallied: dict[Tally, CommitTrace] = {}  # of the submitted transactions
 
     async def run(
         self,
@@ -125,12 +126,9 @@ class TransactionRunner:
                 trace = pending.recorder.trace_next_commit() or CommitTrace()
             submission = Submission(txn, oldest, kept=kept, trace=trace, oplocks=oplocks)
             self._committer.submit(submission)
-            if await self._wait_for_result(submission, give_up):
+            if await self._wait_and_tally(submission, give_up):
                 if error is not None:
                     raise error
-                if txn.tally is not None:
-                    txn.tally.applied()
-                    txn.tally.journaled(self._state.view.seq)
                 return result
             conflicts += 1
             self._committer.counts["conflicts"] += 1
@@ -154,6 +152,30 @@ class TransactionRunner:
             " leader was slow: check `dfs health`, and try again",
             errno.EIO,
         )
+
+    def tally_early(self, is_in_view: Callable[[CommitTrace], bool]) -> None:
+        """See `Session.tally_view`."""
+        for tally, trace in [*self._untallied.items()]:
+            if is_in_view(trace):
+                self._apply_once(tally)
+
+    def _apply_once(self, tally: Tally) -> None:
+        if self._untallied.pop(tally, None) is not None:
+            tally.applied()
+            tally.journaled(self._state.view.seq)
+
+    async def _wait_and_tally(self, submission: Submission, give_up: float) -> bool:
+        """`_wait_for_result`, and apply the tally of a transaction that has changed something."""
+        tally = submission.txn.tally
+        if tally is None or submission.trace is None or not submission.txn.effects:
+            return await self._wait_for_result(submission, give_up)
+        self._untallied[tally] = submission.trace
+        try:
+            if committed := await self._wait_for_result(submission, give_up):
+                self._apply_once(tally)
+            return committed
+        finally:
+            self._untallied.pop(tally, None)
 
     async def _wait_for_result(self, submission: Submission, give_up: float) -> bool:
         """Return whether a submitted transaction has committed.

@@ -441,3 +441,25 @@ async def test_fsync_returns_enospc_when_the_metadata_replicas_are_full():
         await fs.fsync(fh)
         await fs.release(fh)
         assert await read_file(fs, ino) == b"y"
+
+
+@pytest.mark.parametrize("fills_hole", [False, True], ids=["makes a hole", "fills a hole"])
+async def test_without_sums_a_commit_counts_exactly_while_its_reply_is_on_the_way(fills_hole):
+    """The fake cluster has no sums, so only the client knows which of its growth is a hole."""
+    admitted = []
+
+    def ask_for_room(_keys):
+        for size in 40 * KIB, 40 * KIB + 1:
+            with contextlib.suppress(FsError):
+                fs.namespace.quota.admit(fs.session.view.get, size, 0)
+                admitted.append(size)
+
+    async with filesystem(new_leader(quota_bytes=100 * KIB), delegate=False) as fs:
+        attr, fh = await fs.create(1, b"a", 0o644)
+        if fills_hole:
+            await fs.setattr(attr.ino, size=90 * KIB)
+        await fs.write(fh, 30 * KIB, b"x" * 60 * KIB)
+        fs.session.on_own_commit(ask_for_room)
+        await fs.fsync(fh)
+        assert admitted == [40 * KIB]
+        assert (await fs.statfs()).free == 40 * KIB
