@@ -158,11 +158,8 @@ class AttributeSync:
                 copy.mode, state.owner, state.xattrs if options.xattrs else copy.xattrs
             )
         if not options.xattrs:
-            plain = state.without_xattrs()
-            state = plain._replace(xattrs=copy.xattrs)
-            limited = permission_rule.within(state.permissions, plain.permissions, is_dir=is_dir)
-            state = state.having(permission_rule.with_mode(limited, limited.mode))
-        elif is_dir and (options.lenient or not options.preserve):
+            return _with_own_xattrs(state.without_xattrs(), copy.xattrs, gates, is_dir=is_dir)
+        if is_dir and (options.lenient or not options.preserve):
             state = state._replace(xattrs=copy.xattrs | state.xattrs).having(state.permissions)
         return state.having(permission_rule.behind(state.permissions, gates, is_dir=is_dir))
 
@@ -219,6 +216,23 @@ class AttributeSync:
                 raise
             return False
         return True
+
+
+def _with_own_xattrs(
+    plain: EntryState, xattrs: Xattrs, gates: tuple[FilePermissions, ...], *, is_dir: bool
+) -> EntryState:
+    """Return `plain` with the attributes of a copy, whose ACL loses all additional readers.
+
+    An ACL that disappears as a result has no effect on the mode. The next run would not see that
+    ACL, and would change the mode again.
+    """
+    state = plain._replace(xattrs=xattrs)
+    limited = permission_rule.within(state.permissions, plain.permissions, is_dir=is_dir)
+    limited = permission_rule.with_mode(limited, limited.mode)
+    limited = permission_rule.behind(limited, gates, is_dir=is_dir)
+    if limited.acl is None:
+        limited = permission_rule.behind(plain.permissions, gates, is_dir=is_dir)
+    return state.having(limited)
 
 
 def _unprivileged(original: EntryState, inherited_bits: int) -> EntryState:

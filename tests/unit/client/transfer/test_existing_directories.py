@@ -238,3 +238,18 @@ def test_temporary_name_is_the_same_in_each_run_but_never_in_two_at_once():
         assert (len(first), second) == (19, None)
     with reserved_name(b".t-", b"/place") as later, reserved_name(b".t-", b"/other") as other:
         assert later == first != other
+
+
+@pytest.mark.parametrize("directory_mode", [0o755, 0o750], ids=["file", "gate"])
+def test_copy_that_loses_its_inherited_acl_has_its_final_mode_at_once(capsys, directory_mode):
+    """The original, or else its directory, keeps out the only group that the ACL names."""
+    write("results/run")
+    Path("results").chmod(directory_mode)
+    Path("results/run").chmod(0o640 if directory_mode == 0o755 else 0o644)
+    Path("red").mkdir()
+    Path("red").chmod(0o755)
+    os.setxattr("red", acl.DEFAULT, TEAM)
+    for unchanged in 0, 1:
+        assert run(["sync", "--no-xattrs", "results", "red"]) == 0
+        assert (mode("red/run"), os.listxattr("red/run")) == (0o640, [])
+        assert f"{unchanged} unchanged" in capsys.readouterr().out
