@@ -28,6 +28,7 @@ LONGEST_STATES: Final = "history_longest"  # of a volume; see `dfs.metadata.gc.a
 COLLECTOR_RECORDS = (EXPIRED_EARLY, THINNED, LONGEST_STATES)
 EXPIRY_SHOWN = 24 * 3600 * 10**9  # ns for which health reports an early expiry
 ANCHOR_SHOWN = 4 * EXPIRY_SHOWN  # the same for an anchor, whose loss must outlast a long weekend
+MAX_TOLERATED = 100  # gaps that a `ThinnedPeriod` remembers outside itself; the newest stay
 _STORED = re.compile(r"\d{1,6}[smhdwy]:\d{1,6}[smhdwy]")
 
 
@@ -191,14 +192,41 @@ class ThinnedPeriod(NamedTuple):
 
     start: int = 0
     end: int = 0
+    # The starts of previous periods whose gaps the policy tolerates. A later expiry can widen
+    # such a gap, and the restore points do not show where idle time ended and the gap began.
+    tolerated: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, params: Mapping[str, object]) -> "ThinnedPeriod":
         """The period of a volume with these parameters."""
         match params.get(THINNED):
-            case (int(start), int(end), *_):
+            case (int(start), int(end), [*tolerated], *_):
+                return cls(start, end, tuple(time for time in tolerated if isinstance(time, int)))
+            case (int(start), int(end), *_):  # COMPAT(0.6): its records end here.
                 return cls(start, end)
         return cls()
+
+    def extended(
+        self, start: int, end: int, times: Sequence[int], *, is_tolerated: bool
+    ) -> "ThinnedPeriod":
+        """Add an expiry from `start` to `end`; `times` are the restore points before it.
+
+        If the policy tolerates all gaps so far, a separate expiry begins a new period, because the
+        idle time between the two would otherwise count as a gap.
+        """
+        # Gaps that the policy allows one by one can grow together.
+        older = max((time for time in times if time < start), default=0)
+        start = min([start, *(time for time in self.tolerated if time > older)])
+        adjoins = not any(min(self.end, end) <= time < max(self.start, start) for time in times)
+        tolerated = [*self.tolerated]
+        if self.end and (adjoins or not is_tolerated):
+            start = min(self.start, start)
+            end = max(self.end, end)
+        elif self.end:
+            tolerated.append(self.start)
+        earliest = {bisect_right(times, time): time for time in sorted(tolerated, reverse=True)}
+        needed = sorted(time for gap, time in earliest.items() if gap and not start <= time < end)
+        return ThinnedPeriod(start, end, tuple(needed[-MAX_TOLERATED:]))
 
     def complete_since(self, times: Sequence[int], now: int, tiers: Sequence[Tier]) -> int:
         """The end of the last gap among these restore points that the policy forbids, or 0."""

@@ -492,14 +492,12 @@ class EarlyExpiry:
             cause or "to meet its history budget",
         )
         later = (state.time for state in volume.history if state.seq > gone[-1].seq)
-        thinned = ThinnedPeriod(gone[0].time, next(later, self.now))
-        earlier = ThinnedPeriod.of(volume.info.params)
-        # Gaps that the policy allows one by one can grow together.
-        adjoins = not any(earlier.end <= state.time < thinned.start for state in volume.history)
-        if earlier.end and (adjoins or volume.usage(self.now).complete_since):
-            thinned = ThinnedPeriod(
-                min(earlier.start, thinned.start), max(earlier.end, thinned.end)
-            )
+        thinned = ThinnedPeriod.of(volume.info.params).extended(
+            gone[0].time,
+            next(later, self.now),
+            [state.time for state in volume.history],
+            is_tolerated=not volume.usage(self.now).complete_since,
+        )
         successors = inherit_writers(volume.history, {state.seq for state in gone})
         anchors = {volume.points[bit] for bit in volume.anchors if bit in expiry.bits}
         for change in HistoryChange(volume.info, successors, gone, ()).parts():

@@ -13,6 +13,7 @@ import pytest
 from dfs.errors import InvalidArgument
 from dfs.volume.retention import (
     DEFAULT,
+    THINNED,
     ThinnedPeriod,
     Tier,
     least_useful,
@@ -113,3 +114,11 @@ def test_a_gap_includes_the_restore_points_that_the_policy_expired_just_before_i
 def test_a_gap_does_not_include_the_idle_time_before_it():
     thinned = ThinnedPeriod(5 * D, 5 * D + 20 * H)
     assert thinned.complete_since([D, thinned.end], 9 * D, parse("1d:30d")) == 0
+
+
+def test_a_period_remembers_the_earliest_tolerated_start_after_each_restore_point():
+    earlier = ThinnedPeriod(35, 40, tolerated=(5, 22, 25))
+    thinned = earlier.extended(60, 70, [10, 30, 40, 50, 60, 70], is_tolerated=True)
+    assert thinned == ThinnedPeriod(60, 70, tolerated=(22, 35))
+    assert ThinnedPeriod.of({THINNED: tuple(thinned)}) == thinned
+    assert ThinnedPeriod.of({THINNED: (60, 70)}) == ThinnedPeriod(60, 70)

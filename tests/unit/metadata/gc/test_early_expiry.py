@@ -22,7 +22,7 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.metadata.gc import object_ids
 from dfs.metadata.gc.disk_survey import GcDisk, shared_pairs
 from dfs.metadata.gc.early_expiry import DiskShortage
-from dfs.metadata.gc.history_space import spare
+from dfs.metadata.gc.history_space import FamilySpace, spare
 from dfs.volume.retention import EarlyExpiryRecord, first_protected
 from tests.support.clusters.decay import set_all_clocks
 from tests.unit.metadata.gc.gc_cluster import SIZE, gc_cluster
@@ -217,3 +217,35 @@ async def test_a_busy_volume_that_pauses_gives_way_before_a_quiet_one_that_is_ov
             await s.gc.round()
         assert intact in await s.history("w")
         assert (await s.record("v")).points == 1
+
+
+@pytest.mark.parametrize(
+    "dates",
+    [(600, 640, 680, 705, 735), (600, 640, 650, 1200, 1220)],
+    ids=["the gaps exceed a step", "idle time is no gap"],
+)
+async def test_tolerated_gaps_add_up_although_another_expiry_came_between_them(monkeypatch, dates):
+    """The volume is idle before the gap, so the preceding restore point does not reveal it."""
+    due = []
+
+    def beyond_budget(_family, volume):
+        return {bit for bit, state in volume.points.items() if state.time in due}
+
+    async def expire(date):
+        due.append(date)
+        report = await s.gc.round(2)
+        assert date not in [state.time for state in await s.history()]
+        return next(usage for usage in report.history if usage.name == "v").complete_since
+
+    monkeypatch.setattr(FamilySpace, "beyond_budget", beyond_budget)
+    async with scene(monkeypatch) as s:
+        await change_volume(s.volumes, "v", {"history": "1h:30d"})
+        for minutes in 0, *dates, 1500:
+            await s.after(minutes)
+            async with s.gc.world.filesystem(s.gc.world.connect("c"), "v") as fs:
+                await s.gc.write(fs, b"%d" % minutes)
+            await s.gc.round()
+        *_, first, second, end, elsewhere, _, _ = [state.time for state in await s.history()]
+        assert await expire(first) == 0
+        assert await expire(elsewhere) == 0
+        assert bool(await expire(second)) == (end - first > 60 * MINUTE)
