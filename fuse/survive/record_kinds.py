@@ -36,6 +36,7 @@ class RecordKind(IntEnum):
     # session_log
     SESSION_NONCE = 13  # a session that a process has opened, or was about to open
     OWNING_SESSION = 17  # the session whose commits the other records refer to
+    OWNING_SESSION_ID = 37  # the ID and the nonce of that session
     SESSION_NAME = 35  # shared by all processes, so that an eviction covers them all
     ADMITTED_AT = 36  # the journal entry at which the first process was admitted
     # recovery

@@ -1,7 +1,9 @@
 """The sessions of a mount's processes, recorded so that the next process can take their place."""
 
 from collections.abc import Callable, Sequence
+from struct import Struct
 
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.session import Session
@@ -12,6 +14,7 @@ from dfs.wire.methods import session_rpc
 
 KEPT_NONCES = 4  # a process may die while it opens a session, so the newest nonce is not enough
 MAX_PREDECESSORS = 16
+_SESSION_ID = Struct("@Q")  # followed by the nonce
 
 
 def is_unbroken(session: Session) -> bool:
@@ -52,7 +55,12 @@ class LoggedSessions(SessionRecovery):
             own.append(session_rpc.KEEP_LOCK_HISTORY)
         nonces = dict.fromkeys((*own, *other_mounts.predecessors))
         self.predecessors = tuple(nonces)[:MAX_PREDECESSORS]
+        self.predecessor_ids = {
+            record[_SESSION_ID.size :]: _SESSION_ID.unpack_from(record)[0]
+            for _, record in handoff.records(RecordKind.OWNING_SESSION_ID)
+        }
         self._nonce = b""
+        self._sid = NO_SESSION
         self.since = int(handoff.first(RecordKind.ADMITTED_AT) or other_mounts.since)
         self.redone = self.recovered = not self._owner
         self.last_commit: LastCommit = ()  # of the session that made the changes in the log
@@ -78,6 +86,10 @@ class LoggedSessions(SessionRecovery):
         super().note_admitted(seq)
         self._handoff.put(RecordKind.ADMITTED_AT, 0, b"%d" % self.since)
 
+    def note_session_id(self, sid: SessionId) -> None:
+        """See `SessionRecovery`."""
+        self._sid = sid
+
     def after_open(self, outcomes: Sequence[LastCommit]) -> None:
         """Set `last_commit`, and take the log over unless it must be recovered first."""
         self.last_commit = dict(zip(self.predecessors, outcomes, strict=False)).get(self._owner, ())
@@ -99,11 +111,14 @@ class LoggedSessions(SessionRecovery):
 
         Returns whether that has happened. The volume is then as the closed session has left it.
         """
-        final = dict(session.params.get(FINAL_COMMITS, ())).get(self._owner)
-        if self.last_commit or final is None:
+        if self.last_commit:
             return False
-        self.last_commit = session_rpc.LastCommit(*final)
-        return True
+        for nonce, fields in session.params.get(FINAL_COMMITS, ()):
+            final = session_rpc.LastCommit(*fields)
+            if nonce == self._owner and self.checked_outcome(nonce, final):
+                self.last_commit = final
+                return True
+        return False
 
     def take_ownership(self) -> None:
         """Record that the commit numbers in the log belong to the session that is open.
@@ -112,7 +127,14 @@ class LoggedSessions(SessionRecovery):
         rest of the recovery may wait for the lease of another successor, which waits for this one.
         """
         self.redone = True
-        self._handoff.put(RecordKind.OWNING_SESSION, 0, self._nonce)
+        handoff = self._handoff
+        # The process may die at any step, so the log has both IDs while the owner changes.
+        earlier = [n for n in handoff.numbers(RecordKind.OWNING_SESSION_ID) if n != self._opened]
+        handoff.put(
+            RecordKind.OWNING_SESSION_ID, self._opened, _SESSION_ID.pack(self._sid), self._nonce
+        )
+        handoff.put(RecordKind.OWNING_SESSION, 0, self._nonce)
+        handoff.drop(RecordKind.OWNING_SESSION_ID, *earlier)
 
     def finish_recovery(self) -> None:
         """Take ownership, and allow the session to report its open files and locks."""

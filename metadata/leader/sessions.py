@@ -93,9 +93,9 @@ class SessionRecord:
         return self.mode != EXCLUSIVE and self.nonce.startswith(REPORTS_LOCKS)
 
     @property
-    def outcome(self) -> Outcome:
-        """The outcome of the last request that reached the journal."""
-        return LastCommit(self.no, seq=self.seq, verdicts=self.results)
+    def outcome(self) -> LastCommit:
+        """The outcome of the last request that reached the journal, or else the session's ID."""
+        return LastCommit(self.no, seq=self.seq if self.no else self.sid, verdicts=self.results)
 
     def succeed(self, old: "SessionRecord") -> None:
         """Inherit the outcomes of a predecessor; see `clients/session_recovery.py`."""

@@ -105,7 +105,7 @@ class HelperSessions(SessionRecovery):
         lost = self._lost
         is_first = len(self.sids) == 1
         if is_first and not self._stranded.had_write_lease:
-            self.predecessors = (self._stranded.nonce,)
+            self.succeed(self._stranded.nonce, self._stranded.sid)
             if self._stranded.locks:  # The leader may close a successor before its ID is known.
                 self.predecessors += (KEEP_LOCK_HISTORY,)
         elif is_first and self._stranded.locks:  # A successor would also inherit the leases.
@@ -113,7 +113,7 @@ class HelperSessions(SessionRecovery):
         elif is_first or not self.keeps_locks:
             await closing.fence(self._router, lost.volume, self.sids[-1])
         else:
-            self.predecessors = (self.nonce,)
+            self.succeed(self.nonce, self.sids[-1])
         return Session(
             lost.cluster,
             lost.volume,

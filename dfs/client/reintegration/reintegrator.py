@@ -130,7 +130,11 @@ class Reintegration:
                 await self._attempt_in(session)
         keeper = self._sessions.nonce if self._sessions.keeps_locks else b""
         return ReintegrationResult(
-            not self._reported, self._last_commit, keeper, self._has_unchecked_writes
+            complete=not self._reported,
+            last_commit=self._last_commit,
+            lock_keeper=keeper,
+            has_unchecked_writes=self._has_unchecked_writes,
+            lock_keeper_id=self._sessions.sids[-1],
         )
 
     def _has_unchecked_writes(self) -> bool:

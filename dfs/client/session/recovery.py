@@ -4,8 +4,10 @@ Those sessions would block it for 15 s. A client that knows the old process is d
 their nonces, and the leader ends them at once (`metadata/leader/README.md`).
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 
+from dfs.base.ids import SessionId
 from dfs.client.session.naming import make_session_name
 from dfs.wire.methods import session_rpc
 
@@ -17,6 +19,8 @@ class SessionRecovery:
     """The default has no predecessors and records nothing; see `dfs.fuse.session_files`."""
 
     predecessors: tuple[bytes, ...] = ()  # nonces of the sessions that the next open ends
+    # By nonce, the IDs of those whose commits, locks or leases this client relies on.
+    predecessor_ids: Mapping[bytes, SessionId] = MappingProxyType({})
     last_commits: Sequence[LastCommit] = ()  # of those sessions, known after the open
     redone = True  # False until the operations under inherited leases are in the journal, or lost
     recovered = True  # False until this client knows its predecessors' open files and locks
@@ -35,12 +39,25 @@ class SessionRecovery:
         """The name of the client's sessions; see `make_session_name`."""
         return self.client_name or make_session_name(what, now)
 
+    def succeed(self, nonce: bytes, sid: SessionId) -> None:
+        """Make this session the only predecessor of the next one."""
+        self.predecessors = (nonce,)
+        self.predecessor_ids = {nonce: sid}
+
+    def checked_outcome(self, nonce: bytes, outcome: LastCommit) -> LastCommit:
+        """Return the `outcome` of a predecessor, or () if it describes another session."""
+        sid = self.predecessor_ids.get(nonce)
+        return outcome if outcome and (sid is None or outcome.is_of(sid)) else ()
+
     def before_open(self, nonce: bytes) -> None:
         """Called before an open request with this nonce is sent."""
 
     def note_admitted(self, seq: int) -> None:
         """Called with the journal's position in the reply to an open."""
         self.since = self.since or seq
+
+    def note_session_id(self, sid: SessionId) -> None:
+        """Called with the ID in the reply to an open, before `after_open`."""
 
     def start_over(self) -> None:
         """Called if an exclusive session is lost before `redone`. It may end the process."""

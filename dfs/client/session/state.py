@@ -266,7 +266,7 @@ class SessionState:
             self.last_commits[nonce] = result.last_commit
             self.traced_nonce = b""
         if result.lock_keeper:
-            self.recovery.predecessors = (result.lock_keeper,)
+            self.recovery.succeed(result.lock_keeper, result.lock_keeper_id)
         return result
 
     def end_reintegration(self, result: ReintegrationResult) -> None:

@@ -142,7 +142,8 @@ class Watcher:
         if isinstance(reply, DfsError):
             raise reply
         asked_at, session = reply
-        commits = session.last_commits if isinstance(session, session_rpc.SucceedReply) else ()
+        reported = session.last_commits if isinstance(session, session_rpc.SucceedReply) else ()
+        commits = tuple(map(state.recovery.checked_outcome, state.recovery.predecessors, reported))
         last_commits = dict(zip(state.recovery.predecessors, commits, strict=False))
         if reintegrated is not None:
             if (keeper := reintegrated.lock_keeper) and not last_commits.get(keeper):
@@ -161,6 +162,7 @@ class Watcher:
         state.traced_nonce = b""
         self._nonce = b""
         state.recovery.note_admitted(session.seq)
+        state.recovery.note_session_id(session.sid)
         state.recovery.after_open(commits)
         self._subtrees.renew(asked_at)  # for those that it inherits
         self.follower.begin(session.sid, session.root, session.covered, session.params.copy())
@@ -207,7 +209,7 @@ class Watcher:
         mode = self._mode
         if state.traced_nonce and not state.active and not state.recovery.predecessors:
             # Succeeding the lost session is the way to learn the result of its last commit.
-            state.recovery.predecessors = (state.traced_nonce,)
+            state.recovery.succeed(state.traced_nonce, state.sid)
         volume = state.volume
         name = self._name
         before = state.recovery.predecessors

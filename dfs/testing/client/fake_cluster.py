@@ -247,10 +247,10 @@ class FakeLeader:
         outcomes: list[tuple[Any, ...]] = []
         for old in map(v.opened, before):
             no, answer, *_ = v.sessions.get(old, [0, None])
-            if answer:
+            if no:
                 outcomes.append((no, *answer))
             elif old:  # The session has never committed.
-                outcomes.append((no, 0, ()))
+                outcomes.append((no, old, ()))
             else:  # No open session has this nonce.
                 outcomes.append(())
             v.close(old)

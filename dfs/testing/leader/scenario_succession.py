@@ -231,7 +231,7 @@ class SuccessionWorld(ExclusionWorld):
         for nonce, outcome in zip(m["before"], m["outcomes"], strict=False):
             if outcome and nonce in sids:
                 self.counts["outcomes"] += bool(outcome[0])
-                if outcome != self.last.get(sids[nonce], (0, 0, ())):
+                if outcome != self.last.get(sids[nonce], (0, sids[nonce], ())):
                     raise Violation("the reply to a successor differs from the journal")
         client.before = ()
 

@@ -66,11 +66,24 @@ class ResumeRequest(NamedTuple):
 
 
 class LastCommit(NamedTuple):
-    """The last commit of a session that has reached the journal."""
+    """The last commit of a session that has reached the journal.
+
+    If the session has none, `no` is 0 and `seq` holds the session's ID; see `is_of`.
+    """
 
     no: int
     seq: int
     verdicts: tuple[bool, ...]
+
+    def is_of(self, sid: SessionId) -> bool:
+        """Whether this describes session `sid`, and not a later session with the same nonce.
+
+        A client resends an open until it gets a reply, and a paused node can forward its copy at
+        any later time. If the session has ended by then, the copy opens a second one. No client
+        learns that session's ID, so it never commits. A successor that took it for `sid` would
+        repeat committed changes, and would rely on locks and leases that have ended with `sid`.
+        """
+        return self.no > 0 or self.seq in (sid, 0)  # COMPAT(0.6): its leaders send 0.
 
 
 class OpenReply(NamedTuple):
@@ -129,7 +142,8 @@ SUCCEED = Method(
     " nonce. They end without a timeout, and their write lease passes to the new session. Each of"
     " `last_commits` is (no, seq, verdicts) of that session's last commit in the journal; its"
     " later commits will never be applied. A value of () means that the session had already ended"
-    " and the result is unknown.",
+    " and the result is unknown. A session without commits has (0, its ID, ()). If that is not the"
+    " expected ID, a late copy of an open has reused the nonce, and the result is unknown too.",
 )
 
 RESUME = Method(

@@ -26,7 +26,8 @@ class FinalCommits:
 
     def add(self, session: SessionRecord) -> None:
         """Apply the end of an exclusive session."""
-        final = session.nonce, (session.no, session.seq, session.results)
+        number, seq, verdicts = session.outcome
+        final = session.nonce, (number, seq, verdicts)
         self.ended = (*self.ended, final)[-MAX_ENDED_SESSIONS:]
 
     def forget(self) -> None:

@@ -4,6 +4,9 @@ A client resends an open until it gets a reply, so a copy can arrive after the s
 That copy would open a second session with the same nonce and no commits. A successor names its
 predecessor by nonce, so it would conclude that nothing was committed, and apply the changes again.
 
+COMPAT(0.6): only its clients need this record. Newer ones recognize the second session however late
+it opens (`LastCommit.is_of`).
+
 A client that has committed has received the reply to its open, so no client waits for such a copy.
 A session without commits may end before that reply arrives, and its client then resends the open.
 

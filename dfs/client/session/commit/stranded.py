@@ -4,7 +4,7 @@ from collections.abc import Callable
 from types import MappingProxyType
 from typing import NamedTuple
 
-from dfs.base.ids import SessionId
+from dfs.base.ids import NO_SESSION, SessionId
 from dfs.client.session.commit.retained_chunks import Retained
 from dfs.client.session.recovery import LastCommit
 from dfs.volume.grants.locks import LockTarget, RangeLock
@@ -50,3 +50,4 @@ class ReintegrationResult(NamedTuple):
     lock_keeper: bytes = b""  # the nonce of an open session that passes its locks on
     # Whether programs have since buffered writes that nothing has checked, and no keeper protects.
     has_unchecked_writes: Callable[[], bool] = lambda: False
+    lock_keeper_id: SessionId = NO_SESSION

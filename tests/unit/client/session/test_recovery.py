@@ -34,11 +34,12 @@ async def dead(leader, mode):
 async def test_a_successor_opens_at_once_and_names_the_dead_session_only_once():
     leader = new_leader()
     dead_nonce = await dead(leader, "rwx")
+    (dead_id,) = leader.volumes[VOLUME].sessions
     successor = Successor(dead_nonce)
     start = trio.current_time()
     async with filesystem(leader, seed=2, mode="rw", succession=successor) as fs:
         assert trio.current_time() - start < 0.1
-        assert successor.last_commits == ((0, 0, ()),)
+        assert successor.last_commits == ((0, dead_id, ()),)
         await fs.mkdir(ROOT_INO, b"d", 0o755)
         leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(1)

@@ -33,6 +33,7 @@ from dfs.volume.records.entry_types import (
     pack_genesis,
     unpack_entry,
 )
+from dfs.wire.methods.session_rpc import LastCommit
 from tests.unit.metadata.leader import golden_journal
 
 GOLDEN = Path(__file__).parents[3] / "data" / "home-entries-v1.txt"
@@ -134,6 +135,9 @@ def test_entries_say_which_sessions_end():
 def test_the_leader_writes_and_applies_every_type_of_entry_as_release_0_6_does(monkeypatch):
     # Checkpoints have gained one parameter since, which the next test covers.
     monkeypatch.setattr(SpentNonces, "save", lambda _self, params: params)
+    # The outcome of a session without commits has gained the session's ID.
+    outcome = property(lambda session: LastCommit(session.no, session.seq, session.results))
+    monkeypatch.setattr(SessionRecord, "outcome", outcome)
     recorded = GOLDEN.with_name("leader-journal-v1.txt").read_text().splitlines()
     assert list(golden_journal.lines()) == recorded
     written = {type(unpack_entry(bytes.fromhex(line.split()[1]))) for line in recorded}

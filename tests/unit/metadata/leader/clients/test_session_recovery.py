@@ -146,6 +146,26 @@ def test_only_the_newest_spent_nonces_are_kept():
     assert b"2" in j.core.spent_nonces
 
 
+@pytest.mark.parametrize("from_checkpoint", [False, True])
+def test_the_outcome_of_a_late_open_names_its_own_session(from_checkpoint):
+    j = Journal(sessions=MAX_SPENT_NONCES + 1)
+    for sid in list(j.core.sessions):
+        j.commit(txn(put(sid)), sid=sid, no=1, base=j.core.seq)
+        j.ask(Close(sids=(sid,)))
+    assert j.ask(Open(sid=100, mode="rw", nonce=b"1", name="")) == 100
+    if from_checkpoint:
+        j.ask(Checkpoint(covered=j.core.seq, root=b"r", tree_bytes=0))
+        j.core = j.again(j.core.covered)
+    j.ask(open_successor(101, b"1"))
+    outcome = j.ask(Succeed(sid=101, nonce=b"1"))
+    assert outcome.is_of(100)
+    assert not outcome.is_of(1)
+
+
+def test_the_outcome_from_an_older_leader_is_accepted():
+    assert LastCommit(no=0, seq=0, verdicts=()).is_of(1)
+
+
 def test_no_session_is_recovered_on_a_deleted_volume():
     j = Journal(sessions=1)
     j.ask(Delete(sid=9, name="operator", force=True))
@@ -229,7 +249,7 @@ async def test_the_next_leader_resumes_a_recovery_with_two_open_sessions():
         answer = await b.raw.send(vol.succeed("rwx", nonce("b"), name="b", before=(nonce("a"),)))
         assert trio.current_time() - start < 10
         assert crashed == [[a.sid, answer.sid]]
-        assert answer.last_commits == (LastCommit(no=0, seq=0, verdicts=()),)
+        assert answer.last_commits == (LastCommit(no=0, seq=a.sid, verdicts=()),)
         with pytest.raises(Fenced):
             await a.commit(txn(put(6)), epoch=1, at=replicas_of(c)[1])
 
