@@ -230,11 +230,13 @@ class LeaderCore:
             self.absences.apply_exclusive_open()
         if session.writes and not session.kind.is_housekeeping:
             exclusive = session.mode == EXCLUSIVE
-            if exclusive and not self.params.get(evictions.EXCLUSIVE_CLIENT):
-                # Checkpoints have omitted the value so far, so a rebuilt core may have another one.
-                self.writers_known_after = self.seq - 1
             if not self._is_of_exclusive_client(session):
                 self.final_commits.forget()
+                if exclusive:
+                    # This may be a late copy of the first open of a client that was displaced
+                    # since. That client is the last writer again, so the leader would readmit it.
+                    # It then learns from this value that another writer came in between.
+                    self.writers_known_after = self.seq - 1
             self.params = evictions.with_writer(self.params, session.name, exclusive=exclusive)
 
     def _is_of_exclusive_client(self, session: SessionRecord) -> bool:

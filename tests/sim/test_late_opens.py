@@ -7,6 +7,7 @@ The successor of the ended session must not take that unused session for its pre
 import contextlib
 import os
 from math import inf
+from unittest import mock
 
 import pytest
 import trio
@@ -18,7 +19,7 @@ from dfs.errors import DeadlineExceeded, FsError
 from dfs.metadata.leader.clients import spent_nonces
 from dfs.wire.methods import session_rpc
 from tests.sim.absence_stories import come_back, holder_with_lock, take_over, try_lock
-from tests.sim.client_scene import FLOCK, play
+from tests.sim.client_scene import FLOCK, name_on, play
 from tests.sim.succession_stories import SurvivingMount
 from tests.unit.client.support import read_file, write_file
 
@@ -216,5 +217,36 @@ def test_the_next_process_does_not_overwrite_a_rival(opens, handoff, interrupted
             mount.kill()
         await try_fsync(await mount.serve(), handle)
         assert await read_file(await scene.mount("reader"), ino) == b"theirs"
+
+    play(story)
+
+
+@pytest.mark.parametrize("rival_mode", ["rw", "rwx"])
+@pytest.mark.parametrize("process", ["same", "next"])
+def test_a_displaced_exclusive_client_does_not_return(opens, handoff, process, rival_mode):
+    """The copy makes that client the volume's last writer again."""
+
+    async def story(scene):
+        ino = await create_file(scene)
+        mount = SurvivingMount(scene, handoff, "rwx", delegate=False)
+        fs = await mount.serve()
+        sid = fs.session.sid
+        await mount.open(ino, os.O_RDWR)
+        mount.kill() if process == "next" else mount.cut()
+        options = {"mode": rival_mode, "name": name_on("standby", "mount")}
+        async with scene.world.filesystem(scene.operator, "v", **options) as rival:
+            await write_file(rival, ROOT_INO, b"theirs", b"")
+            await rival.shut_down()
+            await rival.session.close()
+        await opens.repeat(scene, sid)
+        if process == "same":
+            await come_back(scene, fs)
+            assert fs.session.has_ended
+        else:
+            await mount.start()
+            # A simulated process has neither a supervisor nor the device of an earlier mount.
+            vars(mount.process._steps).update(_socket=mock.Mock(), device=0)
+            with pytest.raises(FsError, match="mount again"):
+                await mount.process.prepare(mount.fs)
 
     play(story)

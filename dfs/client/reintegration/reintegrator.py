@@ -152,8 +152,8 @@ class Reintegration:
         if self._lost.exclusive and not rules_out_writers(session.params, self._stranded.view.seq):
             self._sessions.keeps_locks = False
             raise self_eviction(
-                "the exclusive session has ended, and a leader of the volume was too old to rule"
-                " out another writer: mount again"
+                "the exclusive session has ended, and either another client has opened the volume"
+                " for writing, or a leader was too old to rule out another writer: mount again"
             )
         self._last_commit = self._last_commit or self._sessions.lost_commit
         if timeline_of(session.params) != timeline_of(self._lost.params):

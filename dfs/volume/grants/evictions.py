@@ -11,7 +11,7 @@ repeats the parameters, even one of an older release.
 
 A leader of release 0.4 repeats the last writer without updating it, and one of 0.5 passes that
 value on. A checkpoint of either release can therefore hide a writer. Newer leaders mark their own
-checkpoints, and tell an exclusive client after which entry they know of all writers.
+checkpoints, and tell an exclusive client after which entry it has been the only writer.
 """
 
 import re
@@ -104,7 +104,7 @@ def writers_known_after(params: VolumeParams, seq: int) -> int:
 
 
 def rules_out_writers(reply_params: Mapping[str, object], since: int) -> bool:
-    """Whether the leader that has readmitted an exclusive client knows all writers after an entry.
+    """Whether the leader that has readmitted an exclusive client rules out others after an entry.
 
     COMPAT(0.5): its leaders do not say what they know.
     """
