@@ -831,8 +831,11 @@ class Session(OldSessionNames):
         return self._pending.volatile_inodes()
 
     @property
-    def lost_contents(self) -> set[int]:
-        """The files whose content had volatile changes when the last session was lost."""
+    def lost_contents(self) -> dict[int, list[bytes]]:
+        """The files whose content had volatile changes when the last session was lost.
+
+        Each comes with all INODE items that it may have now, since some changes may have arrived.
+        """
         return self._pending.lost_contents
 
     @property

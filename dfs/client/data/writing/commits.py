@@ -152,7 +152,7 @@ class FileCommitter:
         self._queues = queues
         self._clock = session.cluster.clock
         # Until the next session opens, the view still has the lost content of these files.
-        self._undone: set[int] = set()
+        self._undone: dict[int, list[bytes]] = {}  # see `Session.lost_contents`
         session.on_fenced(self._note_undone)
         session.on_opened(self._undone.clear)
 
@@ -356,8 +356,17 @@ class FileCommitter:
         self._dirty.guard(file)
 
     def _note_base(self, file: OpenFile) -> None:
-        presumed = self._cached_inode(file.ino) if file.ino in self._undone else None
-        file.failures.commit_began(self._cached_version(file.ino), presumed)
+        """Record the version below the writes, or else the inodes that would confirm it later.
+
+        During an outage, the view may lack the inode or have a lost change of it. Another client's
+        change can reuse the version of a lost one, but it does not produce an equal inode.
+        """
+        version = self._cached_version(file.ino)
+        presumed: list[bytes] = []
+        if version == UNKNOWN_VERSION:
+            last_seen = [file.last_inode] if file.last_inode else []
+            presumed = self._undone.get(file.ino, last_seen)
+        file.failures.commit_began(version, [items.Inode.decode(value) for value in presumed])
 
     def _cached_inode(self, ino: int) -> items.Inode | None:
         try:
@@ -501,7 +510,8 @@ class FileCommitter:
             placed = new
             file.failures.confirm_base(inode)
             if not file.failures.admit(txn, inode.dataver):
-                why = "their commit had failed, and another client has changed the file since"
+                verb = "may have" if file.failures.base_version == UNKNOWN_VERSION else "has"
+                why = f"their commit had failed, and another client {verb} changed the file since"
                 raise _Superseded(why, errno.EIO)
             if not inode.nlink and inode.flags & FLAG_XATTRS:
                 mark = txn.get(items.xattr_key(ino, REPLACED_XATTR))

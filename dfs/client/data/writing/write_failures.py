@@ -1,6 +1,6 @@
 """The failure state of one file's buffered writes, which decides whether they are kept."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -67,29 +67,29 @@ class WriteFailures:
     """
 
     __slots__ = (
-        "base_version", "error", "failure_known", "fate", "in_doubt", "overdraft", "presumed_base",
+        "base_version", "error", "failure_known", "fate", "in_doubt", "overdraft", "presumed_bases",
         "range_check",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.fate = WriteFate.COMMIT
         self.base_version: int | None = None  # `Inode.dataver` when the unfinished commits began
-        self.presumed_base: Inode | None = None  # what the view had, if that version is unknown
+        self.presumed_bases: Sequence[Inode] = ()  # the candidates, if that version is unknown
         self.error: FsError | None = None  # of a background commit; it refuses the next write
         self.failure_known = False  # A call has failed because these writes were not committed.
         self.in_doubt: CommitInDoubt | None = None
         self.overdraft: FsError | None = None  # of cached pages that were stored without room
         self.range_check: Callable[[Txn], bool] | None = None  # See `narrow_guard`.
 
-    def commit_began(self, version: int, presumed: Inode | None = None) -> None:
+    def commit_began(self, version: int, presumed: Sequence[Inode] = ()) -> None:
         """Record an attempt to commit the writes on top of this version of the content."""
         if self.base_version is None:
             self.base_version = version
-            self.presumed_base = presumed
+            self.presumed_bases = presumed
 
     def confirm_base(self, inode: Inode) -> None:
-        """Learn an unknown version, if the change that seemed lost has reached the journal."""
-        if self.base_version == UNKNOWN_VERSION and inode == self.presumed_base:
+        """Learn an unknown version, if the inode shows that no other client has changed it."""
+        if self.base_version == UNKNOWN_VERSION and inode in self.presumed_bases:
             self.base_version = inode.dataver
 
     def commit_failed(self, version: int) -> None:
@@ -176,7 +176,7 @@ class WriteFailures:
         self.failure_known = False
         self.fate = WriteFate.COMMIT
         self.base_version = None
-        self.presumed_base = None
+        self.presumed_bases = ()
         self.range_check = None
 
     def writes_dropped(self) -> None:

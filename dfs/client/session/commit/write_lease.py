@@ -91,6 +91,17 @@ def _rewritten(txn: LocalTxn) -> Iterator[bytes]:
                 yield key
 
 
+def _inode_states(operations: Sequence[StrandedOperation]) -> dict[int, list[bytes]]:
+    """For each file whose content the operations change, its INODE items before and after them."""
+    rewritten = {key for op in operations for key in _rewritten(op.txn)}
+    states: dict[int, list[bytes]] = {}
+    for op in operations:
+        for key in rewritten.intersection(op.txn.changes):
+            values = op.txn.seen.get(key), op.txn.changes[key]
+            states.setdefault(int.from_bytes(key[:8]), []).extend(filter(None, values))
+    return states
+
+
 def _dataver(value: bytes) -> int:
     return inode_fields(value)[F_DATAVER]
 
@@ -200,7 +211,7 @@ class WriteLease:
         self.last_op = self.last_sent = self.last_durable = self.last_journaled = 0
         self.sync_waiters: deque[tuple[int, SyncCallback]] = deque()  # by the awaited operation
         self.volatile: deque[StrandedOperation] = deque()
-        self.lost_contents: set[int] = set()  # the inodes of the last `lose` with a new `dataver`
+        self.lost_contents: dict[int, list[bytes]] = {}  # see `Session.lost_contents`
         self.volatile_bytes = 0
         self.volatile_oldest = 0  # a lower bound for the GC epochs of their chunks, or 0
         self._last_op_with_chunk = 0
@@ -274,7 +285,7 @@ class WriteLease:
         Without an `error` the changes are stranded, and waiters go on to wait for reintegration.
         """
         lost = self.volatile_inodes()
-        self.lost_contents = inodes_of(key for op in self.volatile for key in _rewritten(op.txn))
+        self.lost_contents = _inode_states(self.volatile)
         for batch in self.batches:
             self._release_chunks(batch)
             for waiter in batch.waiters:

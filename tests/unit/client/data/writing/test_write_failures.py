@@ -1,9 +1,11 @@
 """The transitions of a file's failure state, as the calls of a program cause them."""
 
 import ast
+import contextlib
 import errno
 import re
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trio
@@ -12,7 +14,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockSpec
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.writing.write_failures import WriteFailures, WriteFate
-from dfs.errors import FsError
+from dfs.errors import FsError, Unreachable
 from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file, write_file
 
 LARGE = 20_000  # bytes that need a chunk
@@ -347,3 +349,79 @@ async def test_the_version_of_a_lost_change_guards_no_later_write(case):
         async with filesystem(leader, seed=2, mode="ro") as reader:
             expected = b"new" if case == "has a rival" else b"w" * LARGE
             assert await read_file(reader, attr.ino) == expected
+
+
+async def fail_fsync_between_sessions(leader, fs, journaled):
+    """Lose the session with two changes, of which some have arrived. Then let an `fsync` fail."""
+    attr, handle = await fs.create(ROOT_INO, b"f", 0o644)
+    await fs.write(handle, 0, b"old")
+    await fs.fsync(handle)
+    await trio.sleep(1)
+    fs.rpc.lose_answer = 1.0
+    for number in range(2):
+        fs.rpc.lose_request = float(number >= journaled)
+        await fs.write(handle, 0, b"lost%d" % number)
+        await fs.flush(handle)
+        await trio.sleep(0.2)
+    fs.rpc.lose_answer = 0.0
+    fs.rpc.lose_request = 1.0
+    fs.session.lose("the leader has revoked its lease")
+    leader.revoke(VOLUME)
+    leader.chunks.broken = True
+    with contextlib.suppress(FsError):  # It reports the loss, if the changes are not stranded.
+        await fs.write(handle, 0, b"w")
+    await fs.write(handle, 0, WRITTEN)
+    with pytest.raises(FsError):
+        await fs.fsync(handle)
+    leader.chunks.broken = False
+    return attr.ino
+
+
+@pytest.mark.parametrize("rival_writes", [0, 1, 2])
+@pytest.mark.parametrize("journaled", [0, 1])
+@pytest.mark.parametrize("reintegrates", [False, True])
+async def test_a_write_that_fails_between_sessions_yields_only_to_another_client(
+    reintegrates, journaled, rival_writes, caplog
+):
+    leader = new_leader()
+    leader.delegates = True
+    async with filesystem(leader, delegate=True, flush=False) as fs:
+        if not reintegrates:
+            fs.session.set_reintegrator(None)
+        ino = await fail_fsync_between_sessions(leader, fs, journaled)
+        async with filesystem(leader, seed=1) as rival:
+            theirs = await rival.open(ino, writable=True)
+            for _ in range(rival_writes):
+                await rival.write(theirs, 0, b"newer")
+                await rival.fsync(theirs)
+        fs.rpc.lose_request = 0.0
+        await trio.sleep(120)
+        async with filesystem(leader, seed=2, mode="ro") as reader:
+            assert await read_file(reader, ino) == (b"newer" if rival_writes else WRITTEN)
+        if rival_writes and not reintegrates:
+            assert "another client may have changed the file" in caplog.text
+
+
+@pytest.mark.parametrize("has_rival", [False, True])
+async def test_a_write_that_fails_without_a_cached_inode_yields_only_to_another_client(has_rival):
+    leader = new_leader()
+    async with filesystem(leader, flush=False) as fs:
+        ino = await write_file(fs, ROOT_INO, b"f", b"old")
+        handle = await fs.open(ino, writable=True)
+        leader.checkpoint(VOLUME)
+        await fs.session.refresh()
+        await trio.sleep(5)
+        fs.session.view.nodes.clear()  # Other work has displaced the file's tree node.
+        fs.rpc.lose_request = 1.0
+        leader.chunks.broken = True
+        with mock.patch.object(leader.blobs, "get_many", side_effect=Unreachable("an outage")):
+            await fs.write(handle, 0, WRITTEN)
+            with pytest.raises(FsError):
+                await fs.fsync(handle)
+        leader.chunks.broken = False
+        if has_rival:
+            await Program(leader, fs, handle, None).rival_writes()
+        fs.rpc.lose_request = 0.0
+        await trio.sleep(120)
+        async with filesystem(leader, seed=2, mode="ro") as reader:
+            assert await read_file(reader, ino) == (b"new" if has_rival else WRITTEN)
