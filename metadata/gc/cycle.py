@@ -42,7 +42,7 @@ from dfs.cluster import chunk_replicas, stand_ins
 from dfs.cluster.map import ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError, UnknownMethod, VolumeDeleted, VolumeNotFound
-from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans
+from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans, short_lived
 from dfs.metadata.gc import refcounts as table
 from dfs.metadata.gc.bookkeeping import VolumeTrees
 from dfs.metadata.gc.budget import PhaseBudget
@@ -213,6 +213,12 @@ class GcCycle:
             await dead_pages.request_cleaning(self._cluster, due)
         await self._enforce_user_limits(volumes, marks, roots)
         if not self._waits:
+            changed = [
+                info
+                for info in volumes
+                if roots.heads.get(info.volume_id) != earlier_heads.get(info.volume_id)
+            ]
+            await short_lived.release(self._cluster, self._counts, changed)
             await self._check_new_objects(ready, number)
         if not self._waits and not self._dry:
             await self._sweep(ready, number)
@@ -607,9 +613,9 @@ class GcCycle:
     def _due(self, row: Garbage) -> bool:
         """Whether a piece of garbage may be deleted in this cycle.
 
-        Nothing that may belong to a blocked family is due. A chunk that no counted tree has ever
-        referenced may still await its commit, and has a day of grace unless the cycle is in a
-        hurry. A tree node needs none: its writer has the content, and stores it again if a cycle
+        Nothing that may belong to a blocked family is due. A chunk that is not known to have been
+        committed may still await its commit, and has a day of grace unless the cycle is in a hurry.
+        A tree node needs none: its writer has the content, and stores it again if a cycle
         intervenes.
         """
         if self._blocked and (
