@@ -15,9 +15,9 @@ def test_invariants_hold_under_faults(seed):
 
 @pytest.mark.slow
 def test_many_seeds_keep_the_invariants_and_cover_all_situations():
-    runs = [scenario_sweep.play(seed) for seed in range(20)]
+    runs = [scenario_sweep.play(seed) for seed in range(60)]
     assert [run.found for run in runs] == [[]] * len(runs)
     counts = sum((run.counts for run in runs), Counter())
     for what in ("writes", "outdated", "snapshots", "clones", "rollbacks", "deleted", "maps"):
         assert counts[what] > 10, what
-    assert counts["collected"] > 500
+    assert counts["collected"] > 1500
