@@ -157,6 +157,16 @@ class ClusterObservation:
         by_servers = sum(s.get("lost", 0) - len(s.get("lost_ids", ())) for s in statuses)
         return by_servers + sum(a.lost_chunks - len(a.lost_in_files) for a in self.audits.values())
 
+    def has_unnamed_loss(self, volume: VolumeSummary) -> bool:
+        """Whether the volume's audit found lost chunks, but no file with a name uses any.
+
+        A deleted file remains while a client may have it open, even if that client has died.
+        """
+        audit = self.audits.get(volume.id)
+        if audit is None or not audit.lost_chunks or not self.lost_files_complete:
+            return False
+        return not any(path.startswith(f"{volume.name}:") for path in self.lost_files)
+
     def lost_chunks(self) -> tuple[frozenset[bytes], int]:
         """Return the IDs of lost chunks, and their number. Servers list only the first IDs."""
         ids = frozenset(i for d in self.daemons() for i in d.status.get("lost_ids", ()))

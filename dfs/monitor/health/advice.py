@@ -170,6 +170,9 @@ def _after_loss(seen: ClusterObservation, code: str) -> Iterator[Advice]:
     for path in sorted(seen.lost_files):
         yield Advice("delete-file", path, ("dfs", "rm", path), when=_NO_BACKUP)
     for volume in seen.volumes:
+        if seen.has_unnamed_loss(volume):
+            repair = "dfs", "fsck", "--repair", volume.name
+            yield Advice("repair", volume.name, repair, when="no program uses the volume")
         for name in volume.health.damaged_snapshots:
             argv = "dfs", "snapshot", "delete", volume.name, name
             when = f"{_NO_BACKUP}, and you do not need its other files"

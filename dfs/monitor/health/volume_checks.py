@@ -101,7 +101,6 @@ def _audited(seen: ClusterObservation) -> Iterator[Finding]:
     model = seen.availability()
     # Otherwise NO_QUORUM names the role, instead of every volume.
     cluster_works = model.can_change_map() and not model.unwritable_chunks()
-    named = {path.partition(":")[0] for path in seen.lost_files}
     for volume in seen.volumes:
         name = volume.name
         audit = seen.audits.get(volume.id)
@@ -114,8 +113,9 @@ def _audited(seen: ClusterObservation) -> Iterator[Finding]:
             continue
         if audit.lost_tree:
             yield "DATA_LOST", name, f"a part of its metadata is lost: run `dfs fsck {name}`"
-        if audit.lost_chunks and seen.lost_files_complete and name not in named:
-            yield "DATA_LOST", name, f"{count(audit.lost_chunks, 'chunk')} lost at its last audit"
+        if seen.has_unnamed_loss(volume):
+            chunks = count(audit.lost_chunks, "chunk")
+            yield "DATA_LOST", name, f"{chunks} lost in deleted files that may still be open"
         for snapshot in audit.damaged_snapshots:
             yield "DATA_LOST", f"{name}@{snapshot}", "this snapshot has lost data"
         if audit.damaged_history and not audit.damaged:

@@ -11,6 +11,7 @@ import trio
 from dfs.admin import garbage_collection
 from dfs.admin.upgrade import finish_upgrade
 from dfs.client.membership import Membership
+from dfs.client.fsck import fsck
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import delete_snapshot
 from dfs.cluster.changes.edits import NewNode, Replace, SetWeight, declare_lost
@@ -108,6 +109,8 @@ class AdviceFollower:
                 await garbage_collection.run(cluster)
             case ["fsck", "--lost"]:
                 await self._data.listed_as_lost()
+            case ["fsck", "--repair", volume]:
+                await fsck(cluster, volume, repair=True)
             case ["rm", place]:
                 volume, _, path = place.partition(":")
                 async with self._data.open(volume) as opened:

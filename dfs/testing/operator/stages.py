@@ -13,6 +13,7 @@ from dfs.base.ids import Scheme
 from dfs.client.fsck import fsck
 from dfs.client.membership import Membership
 from dfs.errors import DfsError
+from dfs.metadata.leader.clients.open_orphans import REPORT_TIMEOUT
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.report import ClusterReport
 from dfs.testing.clusters.chunk_cluster import SimClock, inline
@@ -65,6 +66,7 @@ class OperatorRun:
         self._room = room
         self._data = data
         self._random = random
+        self._deadline = DEADLINE
         self._blocked = 0.0  # seconds spent on writes that health had said would fail
 
     async def health(self) -> ClusterReport:
@@ -129,7 +131,7 @@ class OperatorRun:
                 return
             # A write waits for space on a full disk, and the operator runs no command meanwhile.
             elapsed = trio.current_time() - began - self._blocked
-            assert elapsed < DEADLINE, f"O3: the advice does not end {alarms or 'a change'}"
+            assert elapsed < self._deadline, f"O3: the advice does not end {alarms or 'a change'}"
             self._room.repair_rate = 0.0
             await operator.follow(report, may_delete=only_losses)
             await trio.sleep(5 + elapsed / 10)
@@ -162,6 +164,9 @@ class OperatorRun:
             ):
                 refuted.append((name, health.state))
         if refuted:
+            unnamed = _unnamed(await self._data.listed_as_lost())
+            damaged = {(file.volume, "damaged") for file in unnamed}
+            refuted = [claim for claim in refuted if claim not in damaged]
             for volume in (await self.health()).volumes:
                 assert (volume.name, volume.health.state) not in refuted, (
                     f"O1: {volume.name} works, but is called {volume.health}"
@@ -177,8 +182,13 @@ class OperatorRun:
         assert failed <= self._data.doomed, f"O4: lost needlessly: {failed - self._data.doomed}"
         named = set(_alarms(report).get("DATA_LOST", ()))
         lost = {f"{x.volume}@{x.snapshot}" if x.snapshot else str(x) for x in failed}
+        listed = await self._data.listed_as_lost()
+        unnamed = _unnamed(listed)  # Health names their volumes instead.
+        if unnamed:
+            self._deadline = DEADLINE + REPORT_TIMEOUT  # So long may their purge wait.
+        lost |= {x.volume for x in unnamed} - {x.volume for x in failed if not x.snapshot}
         assert named == lost, f"O5: health lists {sorted(named)}, but {sorted(lost)} are lost"
-        wrong = await self._data.listed_as_lost() ^ failed
+        wrong = (listed - unnamed) ^ failed
         assert not wrong, f"O5: `fsck --lost` is wrong about {sorted(map(str, wrong))}"
 
     async def _check_ok(self, report: ClusterReport) -> None:
@@ -193,6 +203,11 @@ class OperatorRun:
             healthy = volume.health.state == "healthy"
             problems = (await fsck(cluster, volume.name, all_copies=healthy)).problems
             assert not problems, f"O2: health is OK, but fsck finds {problems[0]}"
+
+
+def _unnamed(files: set[FileName]) -> set[FileName]:
+    """The deleted files, which remain because an absent client may have them open."""
+    return {file for file in files if file.path.startswith("inode ")}
 
 
 async def _play(seed: int, directory: Path) -> None:

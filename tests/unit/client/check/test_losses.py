@@ -7,12 +7,14 @@ from random import Random
 
 import pytest
 
+from dfs.base.ids import ROOT_INO
 from dfs.client import opening
 from dfs.client.check import losses
 from dfs.client.check.losses import lost_files
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.replica_check import find_missing
 from dfs.client.registry import create_volume
+from dfs.monitor.poller import ClusterMonitor
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.lost_chunks import chunks_of, delete
@@ -53,6 +55,22 @@ async def test_files_are_listed_with_their_lost_ranges(monkeypatch, page):
         assert str(lost) == (
             f"v:{path}: 1.0 MiB lost in 1 place; restore it from a backup, or write it again"
         )
+
+
+async def test_health_advises_a_repair_if_only_deleted_files_have_lost_data():
+    async with filled() as (world, cluster):
+        chunks = await chunks_of(cluster, "v")
+        await delete(cluster, chunks[4 * MIB], 1, 2, 3)
+        async with world.filesystem(world.connect("holder"), "v") as fs:
+            directory = await fs.lookup((await fs.lookup(ROOT_INO, b"a")).ino, b"b")
+            name = NAME.removeprefix(b"a/b/")
+            handle = await fs.open((await fs.lookup(directory.ino, name)).ino)
+            await fs.unlink(directory.ino, name)
+            await fs.session.commit_pending()
+            report = await ClusterMonitor(cluster).poll()
+            await fs.release(handle)
+        (check,) = (check for check in report.checks if check.code == "DATA_LOST")
+        assert ("dfs", "fsck", "--repair", "v") in [advice.argv for advice in check.commands]
 
 
 async def test_an_unresponsive_server_may_still_have_a_missing_chunk():
