@@ -42,7 +42,7 @@ from dfs.cluster import chunk_replicas, stand_ins
 from dfs.cluster.map import ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError, UnknownMethod, VolumeDeleted, VolumeNotFound
-from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans, short_lived
+from dfs.metadata.gc import accounts, dead_pages, deleted_volumes, orphans
 from dfs.metadata.gc import refcounts as table
 from dfs.metadata.gc.bookkeeping import VolumeTrees
 from dfs.metadata.gc.budget import PhaseBudget
@@ -69,7 +69,7 @@ ANSWER = 30.0  # seconds for any reply from its replicas
 VOLUMES = 16  # asked at once
 PAGE = 1000  # names in one request
 REQUEST = 30.0  # seconds for one
-DAY = 24 * 3600 * 10**9  # grace period in ns of never referenced chunks, unless space is low
+DAY = 24 * 3600 * 10**9  # grace period in ns of never referenced objects, unless space is low
 SPREAD = 60.0  # seconds that rate-limited deletion may take in one cycle
 MAX_SCALE = 32  # times the usual time limits, while trees change faster than they are counted
 
@@ -213,12 +213,6 @@ class GcCycle:
             await dead_pages.request_cleaning(self._cluster, due)
         await self._enforce_user_limits(volumes, marks, roots)
         if not self._waits:
-            changed = [
-                info
-                for info in volumes
-                if roots.heads.get(info.volume_id) != earlier_heads.get(info.volume_id)
-            ]
-            await short_lived.release(self._cluster, self._counts, changed)
             await self._check_new_objects(ready, number)
         if not self._waits and not self._dry:
             await self._sweep(ready, number)
@@ -613,19 +607,18 @@ class GcCycle:
     def _due(self, row: Garbage) -> bool:
         """Whether a piece of garbage may be deleted in this cycle.
 
-        Nothing that may belong to a blocked family is due. A chunk that is not known to have been
-        committed may still await its commit, and has a day of grace unless the cycle is in a hurry.
-        A tree node needs none: its writer has the content, and stores it again if a cycle
-        intervenes.
+        Nothing that may belong to a blocked family is due. An object that a tree once referenced
+        (`released`) is due at once. Any other may still await its commit, and has a day of grace
+        unless the cycle is in a hurry.
         """
         if self._blocked and (
             row.kind == table.NODE or not row.family or row.family in self._blocked
         ):
             return False
-        if row.kind == table.NODE:
-            return row.family not in self._limits.lagging
+        if row.kind == table.NODE and row.family in self._limits.lagging:
+            return False
         hurry = self._urgent or self._needs_space
-        released = not row.since
+        released = not row.since or (row.kind == table.NODE and bool(row.family))
         return released or hurry or self._expiry_time() - row.since > DAY
 
     async def _is_watched(self, ready: set[GcServer]) -> bool:

@@ -76,13 +76,7 @@ from dfs.wire.methods.session_rpc import (
     SucceedReply,
     WritingRequest,
 )
-from dfs.wire.methods.volume_rpc import (
-    CommittedChunksReply,
-    EvictReply,
-    MarkReply,
-    WritingSession,
-    WroteReply,
-)
+from dfs.wire.methods.volume_rpc import EvictReply, MarkReply, WritingSession, WroteReply
 from dfs.wire.volume_fields import SeqReply
 
 log = logging.getLogger(__name__)
@@ -523,11 +517,6 @@ class VolumeService:
             current=tuple(core.writers.values()),
             leader=self.replica.number,
         )
-
-    async def committed_chunks(self) -> CommittedChunksReply:
-        """Serve `vol.committed_chunks`."""
-        chunks = self._checkpoints.committed_chunks.take()
-        return CommittedChunksReply(chunks, leader=self.replica.number)
 
     async def barrier(self, call: int) -> FlushReply:
         """Serve `vol.barrier`: a flush that every writer either answers or does not survive."""

@@ -7,6 +7,7 @@ The default scale gives 5 GB.  PostgreSQL begins a checkpoint in each period.  A
 the costs of one transaction, and then the levels at its end.  Tree nodes, metadata and chunks are
 those of one node.  The script then compares the last third of the periods with the middle third.
 Space can level off only after the span of the history, so `--history` should fit into a third.
+Data that is replaced between two GC cycles stays for a day.  `--collect` scales that down too.
 
 The client machine then loses power under load, and another one takes the volume over.  The script
 verifies the acknowledged rows, a `pg_basebackup`, and the restored copy of a dfs backup.
@@ -71,6 +72,8 @@ def run_periods(system, pg, arguments):
     rate = [f"--rate={arguments.rate}"] if arguments.rate else []
     for number in range(1, arguments.periods + 1):
         before = meters.costs(system)
+        if arguments.collect and number % arguments.collect == 0:
+            system.cluster.dfs("gc", "run")
         report = pg.run("pgbench", "-n", "-c", 4, "-T", arguments.seconds, *rate).stdout
         transactions = int(re.search(r"actually processed: (\d+)", report)[1])
         each = meters.costs_since(before, system, transactions)
@@ -162,6 +165,7 @@ def main():
     parser.add_argument("--seconds", type=int, default=300, help="the length of a period")
     parser.add_argument("--class", dest="storage_class", choices=CLAIMS, default="dfs-db")
     parser.add_argument("--history", help="a retention policy (default: that of the class)")
+    parser.add_argument("--collect", type=int, metavar="N", help="`dfs gc run` every N periods")
     parser.add_argument("--rate", type=int, help="transactions a second (default: no limit)")
     parser.add_argument("--checkout", type=Path, default=ROOT, help="of another version of dfs")
     arguments = parser.parse_args()

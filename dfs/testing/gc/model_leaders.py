@@ -329,9 +329,6 @@ class SweepLeaders:
         async def wrote(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Any:
             return ((), (), -1), b""
 
-        async def committed(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
-            return (self.find(args[0]).checkpoints.committed_chunks.take(), -1), b""
-
         async def watched(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Any:
             return (False,), b""
 
@@ -342,7 +339,6 @@ class SweepLeaders:
             "vol.rollback": rollback,
             "vol.delete": delete,
             "vol.wrote": wrote,
-            "vol.committed_chunks": committed,
             "vol.watched": watched,
         }
 

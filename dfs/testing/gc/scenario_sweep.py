@@ -44,13 +44,13 @@ from dfs.daemon.arrivals import ArrivalLog
 from dfs.disk import groupsync
 from dfs.errors import DfsError
 from dfs.metadata import blobs
-from dfs.metadata.gc import budget, counting, deleted_volumes, disk_survey, history, short_lived
+from dfs.metadata.gc import budget, counting, deleted_volumes, disk_survey, history
 from dfs.metadata.gc import cycle as collecting
 from dfs.metadata.gc.counting import RootCounter
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.leader import core
-from dfs.metadata.leader.checkpoints import checkpointer, committed_chunks
+from dfs.metadata.leader.checkpoints import checkpointer
 from dfs.metadata.patches import batch, selection
 from dfs.metadata.patches.batch import BlobRowBatch
 from dfs.metadata.patches.format import SERIES_SIZE
@@ -84,7 +84,6 @@ MUTANTS = {
     "base_kept": "the base of patches is never deleted",
 }
 _WAIT = (  # modules whose coroutines run in `fast_loop`
-    *(short_lived, committed_chunks),
     *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
     *(diagnosis, gc_cycle, segmentfiles, segments, selector, touch, transfers, workers),
     *(disk_survey, history, lane, transfer),

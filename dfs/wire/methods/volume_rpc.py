@@ -240,22 +240,6 @@ WROTE = Method(
 )
 
 
-class CommittedChunksReply(NamedTuple):
-    chunks: tuple[tuple[bytes, int], ...]
-    leader: int
-
-
-COMMITTED_CHUNKS = Method(
-    "vol.committed_chunks",
-    VolumeRequest,
-    CommittedChunksReply,
-    senders=OPERATOR | NODE,
-    repeatable=True,
-    about="Returns the IDs and sizes of the chunks in the entries that checkpoints have covered"
-    " since the last request. They need no grace period. The list can be incomplete.",
-)
-
-
 class VolumeHistoryReply(NamedTuple):
     restore_points: tuple[tuple[int, int, bytes, str, tuple[str, ...]], ...]
 

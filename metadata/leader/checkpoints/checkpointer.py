@@ -17,7 +17,6 @@ import trio
 from dfs.base.clock import Clock
 from dfs.errors import DfsError
 from dfs.metadata.leader.checkpoints.checkpoint import TreeBuilder
-from dfs.metadata.leader.checkpoints.committed_chunks import CommittedChunks
 from dfs.metadata.leader.checkpoints.throttle import CommitThrottle
 from dfs.metadata.leader.commit.requests import Checkpoint
 from dfs.metadata.leader.core import LeaderCore
@@ -58,7 +57,6 @@ class Checkpointer:
         turns: trio.Semaphore | None = None,
     ) -> None:
         """`turns` is shared by the volumes of a node, and limits their large checkpoints."""
-        self.committed_chunks = CommittedChunks()
         self._turns = turns
         self._replica = replica
         self._clock = clock
@@ -152,7 +150,6 @@ class Checkpointer:
             with deferring_jobs(unless=lambda: self._is_build_due(core, began)) as deferral:
                 if data:
                     root, tree_bytes = await self._builder(root, salt, data)
-            await self.committed_chunks.note(data)
             if not term.ended:
                 await term.execute(Checkpoint(upto, root, tree_bytes, gc_cycle))
             took = self._clock.monotonic() - began

@@ -66,7 +66,6 @@ class VolumeHandlers:
                 route(volume_rpc.DELETE, self._delete),
                 route(volume_rpc.MARK, lambda s, r: s.mark(r.round), waits=MAX_WATCH),
                 route(volume_rpc.WROTE, lambda s, _: s.recent_writers()),
-                route(volume_rpc.COMMITTED_CHUNKS, lambda s, _: s.committed_chunks()),
                 route(volume_rpc.ROLLBACK, lambda s, r: s.roll_back(r.sid, r.root, force=r.force)),
                 route(volume_rpc.CLIENTS, lambda s, _: s.clients.sessions()),
                 route(volume_rpc.READERS, lambda s, _: s.clients.readers()),

@@ -34,7 +34,6 @@ from dfs.client.states import State
 from dfs.cluster.changes.mark_out import with_out
 from dfs.cluster.map import ClusterMap
 from dfs.metadata.gc import cycle as round_module
-from dfs.metadata.gc import short_lived
 from dfs.metadata.gc.early_expiry import DiskShortage
 from dfs.metadata.gc.history import inherit_writers
 from dfs.metadata.leader import service
@@ -112,59 +111,6 @@ async def test_chunks_of_a_killed_put_are_kept_for_a_day_unless_space_is_needed(
         assert sum(gc.chunks()) == 3
         report = await gc.round(1, urgent=True)
         assert (sum(gc.chunks()), report.deleted) == (0, 1)
-
-
-async def test_checkpoints_between_two_cycles_leave_no_tree_nodes_behind():
-    async with gc_cluster() as gc, gc.world.filesystem(gc.world.connect("c"), "v") as fs:
-        await gc.write(fs, b"kept")
-        await gc.round(5)
-        before = gc.blobs()
-        for number in range(10):
-            await gc.write(fs, b"passing", size=1 + number)
-            await force_checkpoint(gc.cluster, fs.session.volume, entries.BARRIER)
-            await gc.remove(fs, b"passing")
-        assert min(gc.blobs()) >= max(before) + 10
-        await gc.round(5)
-        assert max(gc.blobs()) <= max(before) + 1  # The volume's previous tree is still a root.
-        assert await gc.read(fs, b"kept") == gc.data[b"kept"]
-
-
-@pytest.mark.parametrize("has_checkpoint", [False, True])
-async def test_only_uncommitted_chunks_wait_for_a_day(has_checkpoint):
-    async with gc_cluster() as gc, gc.world.filesystem(gc.world.connect("c"), "v") as fs:
-        await gc.write(fs, b"kept")
-        await fs._chunks.put(b"awaits its commit" * 100, durable=True)
-        await gc.round(3)
-        for name in b"first", b"second":
-            await gc.write(fs, name)
-            await fs.session.commit_pending()
-            if has_checkpoint:
-                await force_checkpoint(gc.cluster, fs.session.volume, entries.BARRIER)
-            await gc.remove(fs, name)
-        assert gc.chunks() == [4, 4, 4]
-        report = await gc.round(4)
-        assert gc.chunks() == [2, 2, 2]
-        assert report.totals["waiting"] == 1
-        assert await gc.read(fs, b"kept") == gc.data[b"kept"]
-
-
-async def test_a_chunk_that_is_committed_during_a_cycle_stays(monkeypatch):
-    """The leader names it before any counted tree references it."""
-    release = short_lived.release
-    async with gc_cluster() as gc, gc.world.filesystem(gc.world.connect("c"), "v") as fs:
-
-        async def write_and_release(cluster, counts, volumes):
-            await gc.write(fs, b"late")
-            await force_checkpoint(gc.cluster, fs.session.volume, entries.BARRIER)
-            await release(cluster, counts, volumes)
-
-        await gc.round(3)
-        await gc.write(fs, b"early")
-        with monkeypatch.context() as patch:
-            patch.setattr(short_lived, "release", write_and_release)
-            assert (await gc.round()).totals["waiting_bytes"] == SIZE
-        assert (await gc.round(4)).totals["waiting_bytes"] == 0
-        assert gc.chunks() == [2, 2, 2]
 
 
 @pytest.mark.full
