@@ -32,6 +32,7 @@ VOLUME, POLICY = "records", "daily"
 SIZE = 70_000  # bytes of a file, which is too large to be inline
 DAY = 86400
 CHECK_EVERY = 30  # seconds
+RECORDING = 30  # seconds in which a requested GC cycle must add its restore point
 SKEWS = (-40 * DAY, -7200, 600, 2 * DAY)  # seconds
 
 
@@ -86,10 +87,22 @@ class Archive:
         content = self._random.randbytes(SIZE)
         async with self._data.open(VOLUME) as opened:
             await opened.write_bytes("/report", content)
+            await opened.fs.session.commit_pending()
+            seq = opened.fs.session.view.seq
         await garbage_collection.run(self._room.connect("operator"))
-        await trio.sleep(1)
+        await self._wait_for_restore_point(seq)
         self._versions.append(_Version(self._room.clock.time_ns(), content))
         await trio.sleep(1)
+
+    async def _wait_for_restore_point(self, seq: int) -> None:
+        """A GC cycle waits for a hung disk before it records the state at `seq`."""
+        cluster = self._room.connect("reader")
+        for _ in range(RECORDING):
+            await trio.sleep(1)
+            _, past = await find_history(cluster, VOLUME)
+            if any(state.seq >= seq for state in past.history):
+                return
+        raise AssertionError(f"O6: no restore point has the new version after {RECORDING} s")
 
     async def tick(self) -> None:
         """Let the timer of each machine fire. Only damage is a reason for a second backup."""
