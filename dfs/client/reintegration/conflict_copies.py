@@ -5,13 +5,16 @@ with the original paths below it. Only the owner has access, because another cli
 restricted the originals in the meantime. A directory of another user that may have kept the owner
 away from the original is copied with its permissions, so it does the same for the copy. No program
 finds a copy beside the working names.
+
+Garbage collection may have deleted the lost session's tree while the client was away. Only the
+cached nodes are then readable. A copy gets what they have, and always the buffered writes.
 """
 
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -32,13 +35,17 @@ from dfs.errors import DfsError, NotFound
 from dfs.volume import effects as fx
 from dfs.volume import extents, held, holes, items
 from dfs.volume.items import DIR, LNK, REG, Inode
+from dfs.volume.localtxn import LocalTxn
 from dfs.volume.view import Txn
+
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
 LOST_AND_FOUND = b"lost+found"
 PARALLEL = 64  # files that are copied at once, and so share commits
 PAGE = 128  # extents per transaction
+_UNKNOWN_PATH = b"(unknown path)"
 _PRIVATE = 0o700
 _TOP = 0o755
 _PASSABLE = 0o111
@@ -70,6 +77,7 @@ class _CopyPlan(NamedTuple):
     extras: list[tuple[bytes, bytes]]  # its extended attributes, or the target of a link
     parents: list[_Directory]  # of the original's path
     name: bytes
+    size: int  # of the original
 
 
 class ConflictCopies:
@@ -85,6 +93,7 @@ class ConflictCopies:
     ) -> None:
         self.saved: dict[int, SavedCopy] = {}  # by the original inode
         self._finished: set[int] = set()
+        self._unreadable: set[int] = set()  # originals of which the old view lacks a part
         self._numbers: dict[int, int] = {}  # original inode -> that of its copy
         self._sid = stranded.sid
         self._view = stranded.view
@@ -132,7 +141,6 @@ class ConflictCopies:
 
     async def _save(self, session: Session, ino: int, buffer: WriteBuffer | None) -> None:
         plan = await self._plan(session, ino)
-        size = (await read_view(session, self._view, partial(get_inode, ino=ino))).size
         group = items.group(ino, items.EXTENT)
         whole = True
         created = False
@@ -140,14 +148,14 @@ class ConflictCopies:
         copied = 0
         while True:
             scan = partial(Txn.scan, group=group, after=after, limit=PAGE)
-            page = await read_view(session, self._view, scan)
+            page = await self._read_part(session, ino, scan) or []
             found = extents.decode(page)
             is_last = len(page) < PAGE
             oldest, gone = await renew_extents(session, self._chunks, found, self._retained)
-            whole = whole and not gone
+            whole = whole and not gone and ino not in self._unreadable
             kept = [extent for extent in found if extent.chunk_id not in gone]
             if kept or whole or buffer:
-                end = size if is_last else found[-1].end
+                end = plan.size if is_last else found[-1].end
                 step = partial(self._extend, session, plan, copied, end, kept)
                 await session.transact(step, oldest=oldest)
                 self.saved[ino] = SavedCopy(plan.ino, whole=False)
@@ -165,13 +173,40 @@ class ConflictCopies:
             self.saved[ino] = SavedCopy(plan.ino, whole)
 
     async def _plan(self, session: Session, ino: int) -> _CopyPlan:
-        inode, extras = await read_view(session, self._view, partial(_attributes, ino))
-        path = await read_view(session, self._view, partial(self._paths.path, ino))
+        original = await self._read_part(session, ino, partial(get_inode, ino=ino))
+        if original is None:  # It has buffered writes, so it is a regular file.
+            original = Inode(REG, 0o600, atime=self._now, mtime=self._now, btime=self._now)
+        extras = await self._read_part(session, ino, partial(_extras, ino, original)) or []
+        inode = _empty_copy(original, extras)
+        parents, name = await self._place(session, ino, inode)
         if ino not in self._numbers:
             self._numbers[ino] = await session.allocate_ino()
-        *names, name = (part for part in path.split(b"/") if part)
-        parents = await read_view(session, self._view, partial(self._parents, names, inode))
-        return _CopyPlan(self._numbers[ino], inode, extras, parents, name)
+        return _CopyPlan(self._numbers[ino], inode, extras, parents, name, original.size)
+
+    async def _read_part(self, session: Session, ino: int, op: Callable[[Txn], T]) -> T | None:
+        """Read a part of an original. If it was collected, note that and return None."""
+        try:
+            return await read_view(session, self._view, op)
+        except NotFound as e:
+            log.warning("inode %x cannot be saved whole: %s", ino, e)
+            self._unreadable.add(ino)
+            return None
+
+    async def _place(
+        self, session: Session, ino: int, inode: Inode
+    ) -> tuple[list[_Directory], bytes]:
+        """Return the directories above a copy, and its name."""
+        try:
+            path = await read_view(session, self._view, partial(self._paths.path, ino))
+            *names, name = (part for part in path.split(b"/") if part)
+            parents = await read_view(session, self._view, partial(self._parents, names, inode))
+        except NotFound:
+            # A directory that is unreadable now may have kept the owner away from the original, so
+            # only root gets access. If the name is not cached, the path ends in the inode number.
+            path = self._paths.path(ino, LocalTxn(self._view), cached=True)
+            _, _, name = path.rpartition(b"/")
+            parents = [_Directory(_UNKNOWN_PATH, _PRIVATE, uid=0, gid=0)]
+        return parents, name
 
     def _parents(self, names: list[bytes], file: Inode, txn: Txn) -> list[_Directory]:
         """Return directories that admit the file's owner only if those with these names did."""
@@ -296,19 +331,25 @@ def _other_name(name: bytes) -> bytes:
     return name + b"~" if len(name) < items.MAX_NAME else b"~"
 
 
-def _attributes(ino: int, txn: Txn) -> tuple[Inode, list[tuple[bytes, bytes]]]:
-    """The inode for an empty copy, and the items that go with it."""
-    inode = get_inode(txn, ino)
+def _extras(ino: int, inode: Inode, txn: Txn) -> list[tuple[bytes, bytes]]:
+    """Return the items that a copy gets besides its inode and its extents."""
     extras = []
     if inode.flags & FLAG_XATTRS:
         xattrs = txn.scan(items.group(ino, items.XATTR))
         extras = [item for item in xattrs if item[0].startswith(items.xattr_key(ino, b"user."))]
-    inode.flags = FLAG_XATTRS if extras else 0
-    inode.dataver = 0
-    inode.nlink = 1
     if inode.kind == LNK:
         extras += txn.scan(items.group(ino, items.SYMLINK))
-    else:
+    return extras
+
+
+def _empty_copy(original: Inode, extras: list[tuple[bytes, bytes]]) -> Inode:
+    """Return the inode for a copy that has these items and no data yet."""
+    inode = Inode.decode(original.encode())
+    has_xattrs = any(key[fx.TYPE_BYTE] == items.XATTR for key, _ in extras)
+    inode.flags = FLAG_XATTRS if has_xattrs else 0
+    inode.dataver = 0
+    inode.nlink = 1
+    if inode.kind != LNK:
         inode.mode &= _PRIVATE
         inode.size = 0
-    return inode, extras
+    return inode

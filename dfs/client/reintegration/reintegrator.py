@@ -346,6 +346,8 @@ class Reintegration:
                 ours = await read_view(session, self._stranded.view, find)
             except NotFound:  # Garbage collection has deleted the tree that had the inode.
                 lost.add(ino)
+                if self._buffers.get(ino):
+                    to_save.add(ino)
                 continue
             theirs = await session.read(find)
             if ours is not None and ours.nlink:

@@ -11,20 +11,23 @@ from dfs.client.history import changes
 from dfs.client.history.restore_points import current_state
 from dfs.client.lifetime import open_filesystem
 from dfs.client.registry import open_registry, open_volume_by_name
+from dfs.client.reintegration import old_view
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import create_snapshot
-from dfs.volume import entries
+from dfs.volume import entries, items
+from dfs.volume.localtxn import LocalTxn
 from dfs.volume.retention import DEFAULT
+from dfs.volume.trees.tree import Missing
 from tests.sim.client_scene import FLOCK
 from tests.unit.client.support import read_file, write_file
 from tests.unit.metadata.gc.gc_cluster import SIZE, gc_cluster
 
 
-async def minutes(gc, count):
-    """Run ordinary cycles at their usual pace."""
+async def minutes(gc, count, *, urgent=False):
+    """Run cycles at their usual pace. Urgent ones, as after `dfs gc run`, give no grace."""
     for _ in range(count):
-        report = await gc.round()
+        report = await gc.round(urgent=urgent)
         await trio.sleep(55)
     return report
 
@@ -89,8 +92,11 @@ async def test_a_suspended_laptop_saves_its_whole_file_after_a_conflict():
         assert is_whole, f"{len(copy)} bytes, of which {copy.count(0)} are zeros"
 
 
+@pytest.mark.parametrize("urgent", [False, True])
 @pytest.mark.parametrize("has_conflict", [False, True])
-async def test_a_suspended_laptop_keeps_its_work_although_its_tree_was_intermediate(has_conflict):
+async def test_a_suspended_laptop_keeps_its_work_although_its_tree_was_intermediate(
+    has_conflict, urgent
+):
     """A mount prefetches only those nodes of a checkpoint that it has used itself."""
 
     async def fill(fs, top, prefix, count):
@@ -122,7 +128,7 @@ async def test_a_suspended_laptop_keeps_its_work_although_its_tree_was_intermedi
                 await other.fsync(theirs)
                 await other.release(theirs)
             await fill(other, top, b"b", 100)
-        await minutes(gc, 4)
+        await minutes(gc, 4, urgent=urgent)
         gc.world.network.heal()
         await trio.sleep(60)
         if has_conflict:
@@ -130,6 +136,49 @@ async def test_a_suspended_laptop_keeps_its_work_although_its_tree_was_intermedi
         else:
             await laptop.fsync(handle)
             assert await read_file(laptop, ino) == b"an hour's work"
+
+
+@pytest.mark.parametrize("unreadable", ["path", "extents", "inode"])
+async def test_buffered_writes_are_saved_whatever_is_left_of_the_old_tree(unreadable, monkeypatch):
+    """Which nodes a mount has cached depends on the tree's shape, so the test chooses the loss."""
+    collected = {"path": [items.ENTRY], "extents": [items.EXTENT]}.get(
+        unreadable, [items.ENTRY, items.EXTENT, items.INODE]
+    )
+
+    class CollectedTxn(LocalTxn):
+        def get(self, key):
+            self.require(key)
+            return super().get(key)
+
+        def _scan(self, group, *args):
+            self.require(group)
+            return super()._scan(group, *args)
+
+        def require(self, key):
+            if key[8] in collected:
+                raise Missing(absent)
+
+    async with gc_cluster(history=DEFAULT) as gc, mount(gc, "laptop", warm=True) as laptop:
+        absent = gc.world.random.randbytes(len(laptop.session.view.root) or 32)
+        attr, handle = await laptop.create(ROOT_INO, b"report", 0o644)
+        await laptop.write(handle, 0, b"first version")
+        await laptop.fsync(handle)
+        await laptop.lock(handle, FLOCK)
+        await laptop.session.commit_pending()
+        gc.world.network.isolate("laptop")
+        await laptop.write(handle, 0, b"final")
+        async with gc.world.filesystem(gc.world.connect("other"), "v") as other:
+            theirs = await other.open(attr.ino, writable=True)
+            await other.lock(theirs, FLOCK, wait=True)
+            await other.release(theirs)
+        monkeypatch.setattr(old_view, "LocalTxn", CollectedTxn)
+        gc.world.network.heal()
+        await trio.sleep(60)
+        (copy,) = (await saved_files(gc)).values()
+        is_whole = unreadable == "path"
+        assert copy == (b"final version" if is_whole else b"final".ljust(len(copy), b"\0"))
+        assert ("(saved as" if is_whole else "(partly saved as") in laptop.crashes.message
+        assert ("/(unknown path)/" in laptop.crashes.message) == (unreadable != "extents")
 
 
 async def test_the_check_after_a_recovery_finds_no_damage_in_a_busy_volume(monkeypatch):
