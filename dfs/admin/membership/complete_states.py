@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from dfs.client.chunks.replica_check import find_missing
 from dfs.client.connect import Cluster
+from dfs.client.history import pins
 from dfs.client.history.damage import decodable_uses, paths_of
 from dfs.client.history.restore_points import current_state, read_restore_points
 from dfs.client.history.tree_paths import TreePaths
@@ -19,7 +20,7 @@ from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.rollback import roll_back
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import create_snapshot
-from dfs.client.states import State, until
+from dfs.client.states import READING, State, until
 from dfs.client.volumes.links import VolumeLinks
 from dfs.errors import Unreachable
 
@@ -69,6 +70,24 @@ async def find_incomplete(volumes: Registry, info: VolumeInfo) -> IncompleteVolu
     cluster = volumes.cluster
     deadline = volumes.session.deadline
     current = await current_state(cluster, info.volume_id, deadline=deadline)
+    walk = TreeWalk(cluster, deadline=deadline)
+    if not await _damaged_leaves(cluster, walk, [current]) and not walk.lost:
+        return None
+    # Nothing retains that state. If a client has changed the volume during the check, the collector
+    # may have deleted what only that state had, and a rollback would destroy intact work. Damage
+    # therefore counts only in a pinned state. The first check has no pin, so that an intact volume
+    # passes even if it cannot get another snapshot.
+    pinned = (await pins.pin(volumes, info, None, by=CREATOR, use=READING)).state
+    async with pins.reading(cluster, info, pinned, by=CREATOR, pinned=True):
+        return await _check_pinned(volumes, info, pinned)
+
+
+async def _check_pinned(
+    volumes: Registry, info: VolumeInfo, current: State
+) -> IncompleteVolume | None:
+    """Like `find_incomplete`, for a current state that the collector retains."""
+    cluster = volumes.cluster
+    deadline = volumes.session.deadline
     walk = TreeWalk(cluster, deadline=deadline)
     damaged = await _damaged_leaves(cluster, walk, [current])
     if not damaged and not walk.lost:

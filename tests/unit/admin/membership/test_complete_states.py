@@ -1,13 +1,16 @@
 """After a forced recovery, a volume can return to its newest state whose data is complete."""
 
+from functools import partial
 from random import Random
 
 import pytest
 import trio
 
 from dfs.admin.membership.complete_states import UNASKED_SPAN, find_incomplete, return_to
+from dfs.client.history.restore_points import current_state, read_restore_points
 from dfs.client.history.tree_walk import chunk_uses
-from dfs.client.registry import open_registry
+from dfs.client.registry import open_registry, open_volume_by_name
+from dfs.cluster.map import METADATA
 from dfs.errors import Unreachable
 from tests.unit.client.history.support import past
 from tests.unit.client.lost_chunks import delete
@@ -64,6 +67,26 @@ async def test_a_volume_returns_to_its_newest_complete_state_and_keeps_the_newer
         async with p.open() as volume:
             assert [await volume.read_bytes(name) for name in "ab"] == [OLD, OLD[::-1]]
         assert await check(p) is None
+
+
+async def test_a_volume_that_lacks_its_root_node_is_offered_a_state_and_keeps_no_pin():
+    async with past() as p:
+        await write(p, "a", OLD)
+        complete = await p.keep("older")
+        await write(p, "b", NEW)
+        info = await open_volume_by_name(p.cluster, "v")
+        root = (await current_state(p.cluster, info.volume_id)).root
+        await trio.sleep(5)
+        for number in (1, 2, 3):
+            address = p.cluster.get_map().address(METADATA, number)
+            await p.cluster.rpc.call(address, "blob.delete", ((root,), 2**62), timeout=10)
+
+        found = await check(p)
+        assert found.complete.root == complete.root
+        assert [point.lacks_metadata for point in found.newer] == [True]
+        async with open_registry(p.cluster) as volumes:
+            points = await volumes.read(partial(read_restore_points, info=info))
+        assert [state.name for state in points.snapshots] == ["older"]
 
 
 @pytest.mark.full

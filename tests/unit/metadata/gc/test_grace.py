@@ -181,17 +181,25 @@ async def test_buffered_writes_are_saved_whatever_is_left_of_the_old_tree(unread
         assert ("/(unknown path)/" in laptop.crashes.message) == (unreadable != "extents")
 
 
-async def test_the_check_after_a_recovery_finds_no_damage_in_a_busy_volume(monkeypatch):
+@pytest.mark.parametrize(
+    ("history", "urgent"),
+    [(DEFAULT, False), (DEFAULT, True), ("none", False)],
+    ids=["grace", "urgent", "no-history"],
+)
+async def test_the_check_after_a_recovery_finds_no_damage_in_a_busy_volume(
+    history, urgent, monkeypatch
+):
     """With `--yes`, `dfs cluster recover` rolls such a volume back, and ends its sessions."""
     find_missing = complete_states.find_missing
-    async with gc_cluster(history=DEFAULT) as gc:
+    async with gc_cluster(history=history) as gc:
         async with gc.world.filesystem(gc.world.connect("c"), "v") as fs:
 
             async def slowly(*args):
-                monkeypatch.setattr(complete_states, "find_missing", find_missing)
+                if history == "none":
+                    await minutes(gc, 1)  # The cycle counts the tree that is being checked.
                 await gc.remove(fs, b"passing")
-                await gc.write(fs, b"new work")
-                await minutes(gc, 3)
+                await gc.write(fs, b"passing")
+                await minutes(gc, 3, urgent=urgent)
                 return await find_missing(*args)
 
             await gc.write(fs, b"kept")
