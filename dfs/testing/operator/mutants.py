@@ -38,8 +38,8 @@ async def _own_clock(*_: object) -> MedianOffsets:
     return MedianOffsets(0, 0)
 
 
-def _needs_all(real: Any, *args: Any) -> DiskShortage | None:
-    return real(*args) and DiskShortage(DiskLevel.FULL, 1, 1 << 60)
+def _needs_all(real: Any, role: str, space: Any) -> DiskShortage | None:
+    return real(role, space) and DiskShortage(DiskLevel.FULL, 1, space["disk_total"])
 
 
 REVERTED_FIXES: dict[str, tuple[str, list[Wrapper]]] = {
