@@ -10,8 +10,8 @@ import trio
 
 from dfs.admin import garbage_collection
 from dfs.admin.upgrade import finish_upgrade
-from dfs.client.membership import Membership
 from dfs.client.fsck import fsck
+from dfs.client.membership import Membership
 from dfs.client.registry import open_registry
 from dfs.client.snapshots import delete_snapshot
 from dfs.cluster.changes.edits import NewNode, Replace, SetWeight, declare_lost
