@@ -608,8 +608,9 @@ class GcCycle:
         """Whether a piece of garbage may be deleted in this cycle.
 
         Nothing that may belong to a blocked family is due. An object that a tree once referenced
-        (`released`) is due at once. Any other may still await its commit, and has a day of grace
-        unless the cycle is in a hurry.
+        (`released`) is due at once. Any other may still await its commit, or may have lived only
+        between two cycles and be in the view of a suspended client. It has a day of grace unless
+        the cycle is in a hurry.
         """
         if self._blocked and (
             row.kind == table.NODE or not row.family or row.family in self._blocked
