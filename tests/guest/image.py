@@ -1,6 +1,7 @@
 """Builds the guest's disks.  pip runs in a chroot here, because it is slow under emulation."""
 
 import contextlib
+import fcntl
 import hashlib
 import os
 import shutil
@@ -131,8 +132,12 @@ def _test_wheels():
 def _cached(name, command, inputs):
     """The directory that `command` creates at its last argument, which this function appends."""
     path = CACHE / f"{name}-{hashlib.sha256(repr((command, inputs)).encode()).hexdigest()[:12]}"
-    if not path.exists():
-        CACHE.mkdir(parents=True, exist_ok=True)
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with path.with_suffix(".lock").open("w") as lock:
+        # The modules run side by side.  The first builds the directory, and the others wait for it.
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if path.exists():
+            return path
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
             search = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
             _run(*command, Path(scratch, name), env=os.environ | {"PATH": search})
