@@ -27,7 +27,8 @@ class WriteWithFsspec(Put):
 
     def update(self, model):
         volume = model.volumes[self.volume]
-        file = volume.tree.files.setdefault(self.path, File(f"file{self.number}", 0o644))
+        new = File(f"file{self.number}", 0o666)  # The steps run with a umask of 0.
+        file = volume.tree.files.setdefault(self.path, new)
         file.data, volume.touched = self.data(self.size), True
 
     def verify(self, rig, model):
