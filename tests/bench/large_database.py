@@ -5,7 +5,8 @@
 Needs root.  The machines are those of `rivals.py`, and the claim has the defaults of its `--class`.
 The default scale gives 5 GB.  PostgreSQL begins a checkpoint in each period.  A period's row has
 the costs of one transaction, and then the levels at its end.  Tree nodes, metadata and chunks are
-those of one node.  The script then compares the last third of the periods with the middle third.
+those of one node.  Live metadata omits the old versions that the store has not compacted yet.
+The script then compares the last third of the periods with the middle third.
 Space can level off only after the span of the history, so `--history` should fit into a third.
 Data that is replaced between two GC cycles stays for a day.  `--collect` scales that down too.
 
@@ -29,6 +30,7 @@ sys.path[:0] = [str(HERE.parents[1]), str(HERE)]
 from deployed import meters
 from deployed.claims import BLOCK, DATABASE
 from deployed.dfs_cluster import Dfs
+from deployed.live_rows import live_bytes
 from deployed.system import CLIENT
 
 from tests.support.clusters.localcluster import ROOT, end_in_order
@@ -77,7 +79,8 @@ def run_periods(system, pg, arguments):
         report = pg.run("pgbench", "-n", "-c", 4, "-T", arguments.seconds, *rate).stdout
         transactions = int(re.search(r"actually processed: (\d+)", report)[1])
         each = meters.costs_since(before, system, transactions)
-        table.add(number, {"tps": transactions / arguments.seconds} | each | meters.levels(system))
+        levels = meters.levels(system) | {"Live metadata, MiB": live_bytes(system) / meters.MIB}
+        table.add(number, {"tps": transactions / arguments.seconds} | each | levels)
     if third := arguments.periods // 3:
         middle = mean_of(table.rows[-2 * third : -third])
         last = mean_of(table.rows[-third:])
