@@ -2,13 +2,14 @@
 
 import base64
 import secrets
+import select
 import socket
 import subprocess
 from datetime import UTC, datetime, timedelta
 
 from tests.support.waiting import wait_until
 
-TIMEOUT = 3600  # seconds on the host for one script, boot or shutdown
+TIMEOUT = 3600  # seconds on the host for a boot, a shutdown or a script that shows no progress
 # The options of the second line make emulation cheaper.  With norandmaps, for example, all
 # processes share the emulator's translations of their libraries.
 KERNEL_OPTIONS = (
@@ -89,6 +90,7 @@ class Guest:
             port.settimeout(TIMEOUT)
             port.connect(str(self._directory / "agent"))
             port.sendall(b"%s %s\n" % (marker.encode(), base64.b64encode(script.encode())))
+            self._wait_for_answer(port, script)
             with port.makefile(errors="replace") as lines:
                 for line in lines:
                     text, found, status = line.partition(f"{marker} ")
@@ -97,6 +99,13 @@ class Guest:
                         print(output.rstrip(), flush=True)
                         return int(status), output.strip()
         raise AssertionError(f"the guest stopped during {script!r}:\n{self.console}")
+
+    def _wait_for_answer(self, port, script):
+        """A long script may take any time on a busy host, if it shows progress on the console."""
+        shown = self.console
+        while not select.select([port], [], [], TIMEOUT)[0]:
+            assert self.console != shown, f"{script!r} hangs:\n{shown}"
+            shown = self.console
 
     def run(self, script):
         """Return the output of a script that must succeed."""
