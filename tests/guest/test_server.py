@@ -53,7 +53,8 @@ def test_systemd_restarts_a_crashed_mount_but_no_fenced_one(guest, server):
         return json.loads(guest.run("dfs client list db --json"))[0]["id"]
 
     def wait_for(setting):
-        guest.run(f"until systemctl show {unit} | grep -qx {setting}; do sleep 0.2; done")
+        name, value = setting.split("=")
+        guest.wait_for(f"systemctl show --value --property {name} {unit} | grep -x {value}")
 
     def crash():
         guest.run(f"kill -KILL $(systemctl show --value --property MainPID {unit})")
