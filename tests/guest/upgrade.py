@@ -21,14 +21,15 @@ class UpgradeTests:
     """A subclass names the RELEASE and its COMMIT."""
 
     @pytest.fixture(scope="class")
-    def guest(self, tmp_path_factory):
+    @classmethod
+    def guest(cls, tmp_path_factory):
         directory = tmp_path_factory.mktemp("upgrade")
-        image.build_server(directory, self.COMMIT)
+        image.build_server(directory, cls.COMMIT)
         with Guest(directory) as guest:
-            old = Server(guest, self.COMMIT)
-            assert guest.run("dfs --version").startswith(f"dfs {self.RELEASE}.")
+            old = Server(guest, cls.COMMIT)
+            assert guest.run("dfs --version").startswith(f"dfs {cls.RELEASE}.")
             old.create_cluster()
-            if self.RELEASE == "0.3":  # it needs this on a single machine
+            if cls.RELEASE == "0.3":  # it needs this on a single machine
                 guest.run("dfs cluster bootstrap")
             old.mount_with_unit()
             old.add_disk()
@@ -39,7 +40,8 @@ class UpgradeTests:
             yield guest
 
     @pytest.fixture(scope="class")
-    def writers(self, guest):
+    @classmethod
+    def writers(cls, guest):
         """They keep their files open from before the upgrade until the reboot."""
         writers = Writers(guest)
         writers.start_service(UNIT_MOUNT)
@@ -47,7 +49,8 @@ class UpgradeTests:
         return writers
 
     @pytest.fixture(scope="class")
-    def server(self, guest, writers):
+    @classmethod
+    def server(cls, guest, writers):
         server = Server(guest)
         guest.run(f"mv /opt/dfs /opt/dfs.old; mv {image.NEW_CHECKOUT} /opt/dfs")
 
