@@ -129,6 +129,8 @@ class CacheValidity:
 
         For attributes without a name, `parent` is the inode and `name` is empty.
         """
+        if parent == HISTORY_INO:  # Snapshots come and go without a change of the volume.
+            return SHORT
         if ino >= HISTORY_INO or parent >= HISTORY_INO:
             return self._seconds(parent) if self._only_writer else SHORT
         # A name cannot move or disappear without a change of its inode.
@@ -170,7 +172,7 @@ class CacheValidity:
 
     def for_listing(self, parent: int, entries: Entries) -> float:
         """Return the seconds of validity for a page of entries; call it inside `filling`."""
-        if parent >= HISTORY_INO and not self._only_writer:
+        if parent == HISTORY_INO or (parent > HISTORY_INO and not self._only_writer):
             return SHORT
         if self._session.rights().current:
             valid = self._seconds(parent)

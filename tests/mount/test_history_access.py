@@ -11,7 +11,6 @@ from random import Random
 
 import pytest
 
-from dfs.client.history.pool import LIST_TTL
 from dfs.client.posix.acl import ACCESS, GROUP, USER
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.acls import listed
@@ -57,7 +56,6 @@ def snapshot(sides, volume, where):
     os.fsync(root)
     os.close(root)
     sides.cluster.ask(lambda cluster: keep(cluster, volume, name))
-    wait_until((where / ".snapshots" / name).exists, 6 * LIST_TTL, "the snapshot")
     return f".snapshots/{name}"
 
 

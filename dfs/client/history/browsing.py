@@ -32,7 +32,7 @@ from dfs.client.session.session import Session
 from dfs.client.states import State
 from dfs.errors import FsError
 from dfs.volume.grants.locks import RangeLock
-from dfs.volume.items import DIR, Inode, inode_key
+from dfs.volume.items import DIR, FIRST_HASH, Inode, inode_key
 
 T = TypeVar("T")
 NAME = b".snapshots"
@@ -399,7 +399,8 @@ class BrowsingFileSystem(FileSystem):
 
     async def _list_states(self, cookie: int, limit: int) -> list[Entry]:
         """List the restore points after a cookie, omitting those that have nothing to show."""
-        known = await self.restore_points.states()
+        is_first_page = cookie < FIRST_HASH
+        known = await self.restore_points.states(fresh=is_first_page)
         order = self.namespace.cookie
         names = sorted((at, name) for name in known if (at := order(name)) > cookie)
         for start in range(0, len(names), limit):  # An empty page would end the listing.

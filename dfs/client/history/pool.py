@@ -100,16 +100,29 @@ class RestorePointPool:
             for opened in self._opened.values():
                 opened.fs.files.cache.shrink(size // 2 // len(self._opened))
 
-    async def states(self, wanted: bytes | None = None) -> dict[bytes, State]:
+    async def states(
+        self, wanted: bytes | None = None, *, fresh: bool = False
+    ) -> dict[bytes, State]:
         """Return the retained and the open restore points, by snapshot name or time.
 
+        The cached list is not used if it lacks `wanted`, or if the caller asks for a `fresh` one.
         After `LIST_TIMEOUT` the previous list is returned, unless it lacks `wanted`. Raises
         `FsError`.
 
         A caller without a usable list waits until the session's deadline, and then gets EIO.
         """
-        if self._clock.monotonic() - self._listed_at <= LIST_TTL:
+        complete = wanted is None or wanted in self._states
+        if complete and not fresh and self._clock.monotonic() - self._listed_at <= LIST_TTL:
             return self._states
+        # A pending request may have read the list before the caller created a snapshot.
+        may_be_old = self._request is not None
+        await self._wait_for_list(wanted)
+        if may_be_old and wanted not in self._states:
+            await self._wait_for_list(wanted)
+        return self._states
+
+    async def _wait_for_list(self, wanted: bytes | None) -> None:
+        """Wait for the pending request, or for a new one."""
         request = self._request
         if request is None:
             request = self._request = _ListRequest()
@@ -119,7 +132,6 @@ class RestorePointPool:
             await request.done.wait()
             if request.error is not None and (not known or self._listed_at == -inf):
                 raise request.error
-        return self._states
 
     async def _ask(self, request: _ListRequest) -> None:
         try:

@@ -22,7 +22,7 @@ from dfs.client.states import State, put_history
 from dfs.errors import FsError
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
-from tests.unit.client.history.support import past
+from tests.unit.client.history.support import keep, past
 
 pytestmark = pytest.mark.full
 
@@ -223,6 +223,31 @@ async def test_a_lookup_of_an_unknown_name_waits_for_a_slow_reply(monkeypatch):
         assert (await listed(v.fs))[0] == {"one"}
         assert (await v.fs.lookup(TOP, b"two")).is_dir
         assert (await listed(v.fs))[0] == {"one", "two"}
+
+
+async def test_a_cached_list_hides_no_new_snapshot():
+    async with past() as p, p.open(make=BrowsingFileSystem) as v:
+        assert await v.fs.find(TOP, b"one") is None
+        await keep(p.cluster, "v", "one")
+        assert await v.fs.find(TOP, b"one") is not None
+        await keep(p.cluster, "v", "two")
+        assert (await listed(v.fs))[0] == {"one", "two"}
+
+
+async def test_an_earlier_request_for_the_list_hides_no_new_snapshot(monkeypatch):
+    real = pool.RestorePointPool._read_list
+
+    async def slow_reply(self):
+        found = await real(self)
+        await trio.sleep(1)
+        return found
+
+    async with past() as p, p.open(make=BrowsingFileSystem) as v, trio.open_nursery() as nursery:
+        monkeypatch.setattr(pool.RestorePointPool, "_read_list", slow_reply)
+        nursery.start_soon(v.fs.find, TOP, b"other")
+        await trio.sleep(0.5)
+        await keep(p.cluster, "v", "one")
+        assert await v.fs.find(TOP, b"one") is not None
 
 
 def test_numbers_are_remembered_as_long_as_the_kernel_holds_them(monkeypatch):

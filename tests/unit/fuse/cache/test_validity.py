@@ -188,3 +188,11 @@ async def test_an_exclusive_mount_gets_no_invalidations():
         known = CacheValidity(fs.session, None)
         assert known.for_entry(ROOT_INO, b"f1", 7) > LEASE_SECONDS - 2
         assert CacheValidity(fs.session, None, brief=True).for_entry(ROOT_INO, b"f1", 7) == SHORT
+
+
+async def test_the_lease_of_an_exclusive_mount_does_not_cover_the_names_of_snapshots():
+    async with filesystem(new_leader(), mode="rwx") as fs:
+        known = CacheValidity(fs.session, None)
+        assert known.for_entry(HISTORY_INO, b"absent", 0) == SHORT
+        assert known.for_entry(HISTORY_INO, b"present", HISTORY_INO + 1) == SHORT
+        assert known.for_listing(HISTORY_INO, entries(b"present")) == SHORT
