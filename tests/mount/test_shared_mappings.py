@@ -71,15 +71,22 @@ def test_a_dirty_page_undoes_neither_a_write_nor_a_truncation_of_another_mount(p
     assert [path.read_bytes() for path in paths] == [b"a...b."] * 2
 
 
+def flush_errno(mapping):
+    try:
+        mapping.flush()
+    except OSError as error:
+        return error.errno
+    return 0
+
+
 @pytest.mark.parametrize("byte", [0, 3])
 def test_msync_fails_if_both_mounts_have_changed_the_same_word(paths, byte):
     """Two increments give the same value, and two numbers would be mixed to a third."""
     with mapped(paths[0]) as one, mapped(paths[1]) as two:
         one[0] += 1
         two[byte] += 1
-        two.flush()
-        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
-            one.flush()
+        # A sync by another program on this machine can write either page back first.
+        assert {flush_errno(two), flush_errno(one)} == {0, errno.EIO}
 
 
 @pytest.mark.parametrize("lock", ["fcntl", "flock on another file", "OFD lock on another file"])
