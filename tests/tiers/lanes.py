@@ -8,7 +8,7 @@ from tests.tiers.membership import Tier
 from tests.tiers.parts import ALONE, LAB, is_file
 
 MAX_LANES = 8
-LAB_LANES = 3  # The lab's clusters mostly wait.
+MAX_LAB_LANES = 3
 # Each batch pays for its own imports, but the last one leaves the other lanes idle.
 BATCH_SECONDS = 400
 
@@ -20,6 +20,12 @@ def lane_count(tier: Tier) -> int:
     """
     per_core = 2 if tier > Tier.GATE else 1
     return min(per_core * len(os.sched_getaffinity(0)) + 1, MAX_LANES)
+
+
+def lab_lane_count() -> int:
+    """One lane for two cores.  With one core, a cluster's pods miss their liveness probes."""
+    lanes = len(os.sched_getaffinity(0)) // 2
+    return min(max(lanes, 1), MAX_LAB_LANES)
 
 
 class PartQueue:
@@ -49,7 +55,7 @@ def queues(seconds: Mapping[str, float], lanes: int) -> list[PartQueue]:
 
     def kind(part: str) -> tuple[str, int]:
         if part.startswith(LAB):
-            return "lab", LAB_LANES
+            return "lab", lab_lane_count()
         return ("alone", 1) if part in ALONE else ("other", lanes)
 
     return [
