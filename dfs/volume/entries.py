@@ -13,6 +13,7 @@ acceptors, the log files and the clients. It is a tuple that starts with
     MARK        (..., (), cycle)                   a restore point; a new GC cycle begins here
     FLUSH       (..., (), -1)                      sessions must commit their buffered changes
     EVICTION    (..., (), -3, (client, (sid, ...)))   a client is evicted (`grants/evictions.py`)
+                (..., (), -3)                      nothing; only a leader of release 0.2 writes it
     SURVEY      (..., (), -4)                      sessions must describe their locks
     HOST FENCE  (..., (), -5, (host, seq, active, (sid, ...)))   see `grants/host_fences.py`
     WATCH       (..., (), -6)                      sets the parameter "watched"

@@ -473,6 +473,8 @@ class VolumeService:
         A positive `number` is the cycle to begin, and `dfs.volume.entries` has the other values.
         The caller repeats the request until the reply's `covered` has reached `marked`.
         """
+        if number < JOURNALED:  # In the journal, such a number would mean another kind of entry.
+            raise InvalidArgument(f"the round of a checkpoint is {number}, but the least is -3")
         term = self.replica.current_term()
         core = term.core
         until = self._clock.monotonic() + MAX_WATCH

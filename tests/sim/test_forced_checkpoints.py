@@ -8,6 +8,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.session.requests.checkpoints import force_checkpoint
+from dfs.errors import InvalidArgument
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries
 from tests.sim.volume_setup import leader, make_volume
@@ -55,3 +56,16 @@ async def test_waiting_callers_build_no_backlog(number):
                 callers.start_soon(force_repeatedly, "mirror")
                 callers.start_soon(force_repeatedly, "backup")
             writing.cancel_scope.cancel()
+
+
+@pytest.mark.full
+async def test_an_unknown_round_does_not_reach_the_journal():
+    async with make_whole_cluster(Random(1)) as world:
+        volume = await make_volume(world, "v")
+        cluster = world.connect("operator")
+        for number in range(-9, entries.JOURNALED):
+            with pytest.raises(InvalidArgument, match=f"round of a checkpoint is {number}"):
+                await force_checkpoint(cluster, volume, number)
+        async with world.filesystem(world.connect("writer"), "v") as fs:
+            await write_file(fs, ROOT_INO, b"file", b"data")
+            await fs.session.commit_pending()

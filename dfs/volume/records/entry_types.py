@@ -290,6 +290,10 @@ def _typed_close(sids: tuple[SessionId, ...], reason: int | None = None, *rest: 
             return FlushEntry()
         case CloseReason.SUCCESSION:
             return CloseEntry(sids, successor=rest[0])
+        case entries.JOURNALED if not rest:
+            # COMPAT(0.2): its leader does not know this `round` of `vol.mark`, and writes it in
+            # place of a GC cycle. The entry has no effect there.
+            return CloseEntry(sids)
         case CloseReason.EVICTION:
             return EvictionEntry._make(rest[0])
         case CloseReason.SURVEY:

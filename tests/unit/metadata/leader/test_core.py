@@ -285,7 +285,7 @@ def test_a_config_entry_does_not_disturb_the_batch_in_flight():
         entries.encode(99, STAMP),
         entries.encode(entries.SESSION, STAMP, 1),
         entries.encode(entries.DATA, STAMP, 7),
-        entries.encode(entries.CLOSE, STAMP, (), -3),
+        entries.encode(entries.CLOSE, STAMP, (), -3, ()),
         entries.encode(entries.CHECKPOINT, STAMP, 3, b"", (1, {}, (), 0, 0, 0), "newer"),
         entries.encode(entries.CHECKPOINT, STAMP, 3, b"", (99, {}, (), 0, 0, 0)),
         b"\x93\x02\x00\x01",

@@ -161,6 +161,7 @@ def test_a_new_journal_begins_with_the_golden_genesis():
     [
         (entries.CLOSE, ((7,),), CloseEntry(sids=(7,), successor=0)),
         (entries.CLOSE, ((7,), -9, 8), CloseEntry(sids=(7,), successor=0)),
+        (entries.CLOSE, ((), entries.JOURNALED), CloseEntry(sids=(), successor=0)),
         (entries.CLOSE, ((), 0, "newer"), MarkEntry(cycle=0)),
         (entries.DELEGATION, (2, 7), VolumeLeaseEntry(epoch=2, holder=7, closed=0)),
         (entries.SESSION, (7, "rw", b"n", "a", "newer"), SessionEntry(7, "rw", b"n", "a")),
