@@ -233,5 +233,8 @@ async def explain_silence(
         )
     else:
         reasons = f"{', '.join(names.values())} are up, but did not agree in time"
-        step = "try again, or wait longer with `dfs --timeout SECONDS`"
+        step = (
+            "try again, or wait longer with `dfs --timeout SECONDS`; if that fails too,"
+            " look for a cause with `dfs health`"
+        )
     return NoQuorum(f"{what}: no quorum within {seconds:g} s ({reasons}): {step}")

@@ -97,6 +97,7 @@ class VolumeReplica:
         self._covered = 0  # by the newest checkpoint seen here
         self._configuring = False
         self._searching = False  # The search of `trim` has begun; it runs only once.
+        self._reported_damage = ""
         self._stopped = False
         journal.subscribe(self._on_chosen, self._reset)
 
@@ -315,9 +316,17 @@ class VolumeReplica:
             attempt.error = e
             if isinstance(e, NoQuorum):  # the others may be slow: give the next attempt more time
                 self._quorum.note(ACQUIRE_TIMEOUT)
+            elif isinstance(e, Corrupt):
+                self._report_damage(str(e))
         finally:
             self._taking = None
             attempt.done.set()
+
+    def _report_damage(self, cause: str) -> None:
+        """Log a cause once, although each request of a client makes another attempt."""
+        if cause != self._reported_damage:
+            self._reported_damage = cause
+            log.error("volume %s: this node cannot lead it: %s", self.volume.hex(), cause)
 
     async def _rebuild(self, begun: tuple[LeaderCore, JournalTail] | None) -> LeaderCore:
         """Build the core and the tail for a new term."""

@@ -149,6 +149,7 @@ async def test_health_reads_mutes_and_policies_without_their_quorum():
 
 @pytest.mark.full
 async def test_the_retention_clock_advances_without_the_quorum_of_its_key(caplog):
+    caplog.set_level("WARNING", retentionclock.log.name)
     async with one_replica_of(retentionclock.KEY, retentionclock.tick) as (cluster, _):
         reading = await retentionclock.tick(cluster)
         assert reading.now == reading.wall
