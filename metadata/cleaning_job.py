@@ -8,11 +8,11 @@ from dfs.client.backup.increment import is_as_received
 from dfs.client.connect import Cluster, ClusterRef, connect
 from dfs.client.opening import list_volumes, open_volume, registry
 from dfs.client.registry import SEALED_KEY
+from dfs.client.session.requests.yielding import require_yielding_sessions
 from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
 from dfs.metadata.gc.dead_pages import may_rewrite
-from dfs.metadata.recode_job import require_yielding_sessions
 from dfs.rpc import calls
 from dfs.volume.records.session_kinds import WorkerName
 from dfs.wire.methods import gc_rpc

@@ -18,15 +18,14 @@ from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import CREATED, VolumeInfo, list_volumes
 from dfs.client.scheduler.demand import Urgency, transferring
 from dfs.client.session.requests.checkpoints import force_checkpoint
+from dfs.client.session.requests.yielding import require_yielding_sessions
 from dfs.client.session.session import open_session
 from dfs.client.volumes.links import is_mirror
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.errors import Busy, DeadlineExceeded, DfsError, InUse, Unreachable
-from dfs.rpc import calls
+from dfs.errors import DfsError, InUse
 from dfs.system.scheduling.threads import Offload
 from dfs.volume.entries import JOURNALED
 from dfs.volume.records.session_kinds import WorkerName
-from dfs.wire.methods import node_rpc
 
 log = logging.getLogger(__name__)
 
@@ -72,20 +71,6 @@ class ClusterRecoder:
             contents = FileContents(Namespace(salt), clear_privileges=False)
             with transferring(Urgency.BACKGROUND):
                 return await recopy_extents(session, contents, chunks, found)
-
-
-async def require_yielding_sessions(cluster: Cluster, volume: bytes) -> None:
-    """COMPAT(0.3): its leaders would end the session of a stalled exclusive mount for ours."""
-    current = cluster.get_map()
-    for number in current.volume_replicas(volume):
-        address = current.address(METADATA, number)
-        try:
-            reply, _ = await calls.call(cluster.rpc, address, node_rpc.STATUS, (), timeout=5)
-        except (Unreachable, DeadlineExceeded):
-            continue  # It cannot serve our session either.
-        status = reply.status
-        if "disk_fault" not in status:
-            raise Busy(f"{status['name']} runs version {status['version']}: upgrade it")
 
 
 async def recode(map_bytes: bytes, number: int) -> None:

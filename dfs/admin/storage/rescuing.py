@@ -19,6 +19,7 @@ from dfs.client.data.rewriting.rescue import POLL_INTERVAL, ChunkRescue
 from dfs.client.posix.namespace import Namespace
 from dfs.client.registry import CREATED, Registry, VolumeInfo, list_volumes, open_registry
 from dfs.client.scheduler.demand import Urgency, transferring
+from dfs.client.session.requests.yielding import require_yielding_sessions
 from dfs.client.session.session import open_session
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.snapshots import mark_now
@@ -48,6 +49,7 @@ async def rescue_volume(volumes: Registry, info: VolumeInfo, make_chunks: MakeCh
             return True
     if await is_as_received(volumes, info, (await mark_now(volumes, info)).root):
         return False  # The next stream would take the volume for changed.
+    await require_yielding_sessions(cluster, info.volume_id)
     async with open_session(cluster, info.volume_id, name=name) as session:
         contents = FileContents(Namespace(info.params["salt"]), clear_privileges=False)
         with transferring(Urgency.BACKGROUND):

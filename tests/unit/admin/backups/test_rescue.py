@@ -17,6 +17,8 @@ from dfs.client.data.rewriting.recode import recoding
 from dfs.client.data.rewriting.rescue import POLL_INTERVAL, rescue_when_damaged
 from dfs.client.fsck import fsck
 from dfs.cluster.map import CHUNK
+from dfs.daemon.health import Health
+from dfs.errors import Busy
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.admin.backups.backup_site import Site
 from tests.unit.admin.backups.salvaging import (
@@ -123,6 +125,23 @@ async def test_the_cluster_rescues_a_chunk_beside_a_writer():
         assert await lost_ranges(site) == []
         assert await volume.read_bytes("/file") == PATCHED
         nursery.cancel_scope.cancel()
+
+
+async def test_the_rescue_waits_for_nodes_that_would_end_an_exclusive_session(monkeypatch):
+    fields = Health.fields
+
+    def fields_of_release_0_3(health):
+        return {key: value for key, value in fields(health).items() if key != "disk_fault"}
+
+    async with damaged_site() as site:
+        cluster = site.volumes.cluster
+        assert (await fsck(cluster, "v")).lost
+        with monkeypatch.context() as patch:
+            patch.setattr(Health, "fields", fields_of_release_0_3)
+            with pytest.raises(Busy, match="upgrade it"):
+                await rescue_all(cluster, site.chunks)
+        await rescue_all(cluster, site.chunks)
+        assert await lost_ranges(site) == [(BLOCK, BLOCK)]
 
 
 async def test_a_repair_rescues_a_chunk_and_reports_only_the_lost_block():
