@@ -22,7 +22,7 @@ from dfs.rpc import calls
 from dfs.system.scheduling.deferral import REQUEST_GRACE, deferring_jobs
 from dfs.volume import ageing
 from dfs.volume.directory_quotas import MAX_SUMS, MAX_SUMS_WAIT
-from dfs.volume.entries import JOURNALED
+from dfs.volume.entries import JOURNALED, SAME
 from dfs.volume.items import MAX_EXTENT
 from dfs.wire.methods import sums_rpc, volume_rpc
 from dfs.wire.methods.sums_rpc import AgedReply, SumsReply, SumsRequest, WastefulReply
@@ -305,6 +305,10 @@ class SumsService:
             reply, _ = await calls.call(
                 self._env.rpc, address, volume_rpc.MARK, request, timeout=MARK_TIMEOUT
             )
+            if reply.cycle == JOURNALED:  # COMPAT(0.2): it echoes this value, and builds no tree.
+                request = MarkRequest(volume, round=SAME)
+                wanted = None
+                continue
             wanted = reply.marked if wanted is None else wanted
             if reply.covered >= wanted:
                 return reply.root, reply.covered

@@ -11,7 +11,7 @@ from dfs.client.diagnosis import explain_checkpoint
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import DEADLINE
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
-from dfs.volume.entries import BARRIER, NEXT, SAME
+from dfs.volume.entries import BARRIER, JOURNALED, NEXT, SAME
 from dfs.wire.methods import volume_rpc
 from dfs.wire.volume_fields import VolumeRequest
 
@@ -62,6 +62,10 @@ async def force_checkpoint(
         else:
             heard = clock.monotonic()
             last = None
+            if reply.cycle == JOURNALED:  # COMPAT(0.2): it echoes this value, and builds no tree.
+                number = SAME
+                wanted = -1
+                continue
             wanted = reply.marked if wanted < 0 else wanted
             if reply.covered >= wanted:
                 return ForcedCheckpoint(
