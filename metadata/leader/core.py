@@ -95,6 +95,7 @@ from dfs.volume.records.entry_types import (
     pack_entry,
     typed_entry,
 )
+from dfs.volume.records.leader_params import without_clashing_labels
 from dfs.volume.records.params import VolumeParams
 from dfs.volume.validation import sets_limits
 from dfs.volume.watching import WATCHED
@@ -264,8 +265,9 @@ class LeaderCore:
         elif isinstance(entry, LeaseEntry):
             self._close_sessions(closed_by(entry), entry.holder)
         elif isinstance(entry, GenesisEntry):
-            self._set_gc_cycle(entry.params.get("round", 0), entry.params)
-            self.root = entry.params.get("root", b"")
+            params = without_clashing_labels(entry.params)
+            self._set_gc_cycle(params.get("round", 0), params)
+            self.root = params.get("root", b"")
 
     def _apply_data(self, parts: tuple[DataPart, ...]) -> None:
         seq = self.seq

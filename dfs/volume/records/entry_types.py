@@ -15,6 +15,7 @@ from dfs.volume import entries
 from dfs.volume.effects import DataPart, Effect
 from dfs.volume.entries import JournalEntry
 from dfs.volume.grants.host_fences import HostFence
+from dfs.volume.records.leader_params import without_clashing_labels
 from dfs.volume.records.params import GrantFields, VolumeParams
 
 # The fields of a `SessionEntry`, followed by those of the session's `LastCommit`.
@@ -157,8 +158,9 @@ class CheckpointEntry(NamedTuple):
     def read_control(self) -> StoredControl:
         """Name the fields of the control state; raises `Corrupt` if some are missing."""
         try:
-            return StoredControl._make(self.control[: len(StoredControl._fields)])
-        except (TypeError, KeyError) as e:
+            control = StoredControl._make(self.control[: len(StoredControl._fields)])
+            return control._replace(params=without_clashing_labels(control.params))
+        except (TypeError, ValueError, KeyError) as e:
             raise Corrupt(f"malformed control state: {e}") from e
 
     def rolls_back(self, seq: int) -> bool:
