@@ -323,6 +323,11 @@ class GcCycle:
                 except DfsError as e:
                     self._hold(f"volume {info.name}: {e}", info.params.get("salt", b""))
                     return
+            if found.gc_cycle > number:
+                # The leader marks no earlier cycle, so this tree may lack the latest commits.
+                why = f"its leader is at GC cycle {found.gc_cycle}, which is ahead of {number}"
+                self._hold(f"volume {info.name}: {why}", info.params.get("salt", b""))
+                return
             marks[info.volume_id] = found
             older = [
                 name or "a session without a name" for name, reports in found.writers if not reports
