@@ -57,7 +57,6 @@ from dfs.volume.history_budget import AUTO, BUDGET
 from dfs.volume.items import DIR, Inode
 from dfs.volume.parameters import KEYSPACE, parse_params
 from dfs.volume.records.entry_types import pack_genesis
-from dfs.volume.records.leader_params import LEADER_PARAMS
 from dfs.volume.records.params import VolumeParams, as_volume_params
 from dfs.volume.records.session_kinds import CREATION_NAME
 from dfs.volume.redundancy import stored_params
@@ -355,8 +354,7 @@ class Registry:
         replicas = tuple(cluster_map.volume_replicas(info.volume_id))
         # In 0.1, `dfs volume create` would take a "creating" volume for its own and finish it. It
         # sends all parameters, so the replicas see a different genesis entry and refuse.
-        omitted = {RECEIVING, *LEADER_PARAMS}
-        params = {key: value for key, value in info.params.items() if key not in omitted}
+        params = {key: value for key, value in info.params.items() if key != RECEIVING}
         entry = pack_genesis(as_volume_params(params), replicas, stamp=info.params["created"])
         majority = len(replicas) // 2 + 1
 

@@ -39,6 +39,7 @@ from typing import Any, Final, Literal
 from dfs.base.codec import Buffer, pack, unpack
 from dfs.base.hashing import hash64
 from dfs.errors import Corrupt, DfsError
+from dfs.volume.records.labels import registry_params
 from dfs.volume.records.params import VolumeParams
 
 VERSION = 1
@@ -433,7 +434,9 @@ def encode_volume(volume_id: bytes, state: str, params: Mapping[str, object]) ->
 def decode_volume(value: Buffer) -> tuple[bytes, str, VolumeParams]:
     """(volume_id, state, params)."""
     _, volume_id, state, params = decode(value, 4)
-    return volume_id, state, params
+    if not isinstance(params, dict):
+        raise Corrupt(f"the parameters of a volume are not a map: {params!r:.40}")
+    return volume_id, state, registry_params(params)
 
 
 def encode_state(time: int, root: bytes, writers: tuple[str, ...]) -> bytes:

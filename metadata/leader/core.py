@@ -95,7 +95,7 @@ from dfs.volume.records.entry_types import (
     pack_entry,
     typed_entry,
 )
-from dfs.volume.records.leader_params import without_clashing_labels
+from dfs.volume.records.labels import genesis_params
 from dfs.volume.records.params import VolumeParams
 from dfs.volume.validation import sets_limits
 from dfs.volume.watching import WATCHED
@@ -265,7 +265,7 @@ class LeaderCore:
         elif isinstance(entry, LeaseEntry):
             self._close_sessions(closed_by(entry), entry.holder)
         elif isinstance(entry, GenesisEntry):
-            params = without_clashing_labels(entry.params)
+            params = genesis_params(entry.params)
             self._set_gc_cycle(params.get("round", 0), params)
             self.root = params.get("root", b"")
 

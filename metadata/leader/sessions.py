@@ -12,7 +12,7 @@ from dfs.errors import Corrupt
 from dfs.volume.entries import OWNER_SEPARATOR, REPORTS_GC_CYCLE, REPORTS_LOCKS, REPORTS_ORPHANS
 from dfs.volume.grants.evictions import host_of
 from dfs.volume.records.entry_types import SessionFields, StoredControl
-from dfs.volume.records.leader_params import without_clashing_labels
+from dfs.volume.records.labels import checkpoint_params
 from dfs.volume.records.params import VolumeParams
 from dfs.volume.records.session_kinds import SessionKind, session_kind
 from dfs.wire.geo_report import SESSION_NAME
@@ -148,7 +148,7 @@ class ControlState:
         stored = StoredControl._make(value)
         try:
             sessions = [SessionRecord(*fields) for fields in stored.sessions]
-            params = without_clashing_labels(stored.params)
+            params = checkpoint_params(stored.params)
             return cls(params, sessions, stored.epoch, stored.holder, stored.tree_bytes)
         except (TypeError, ValueError) as e:
             raise Corrupt(f"malformed control state: {e}") from e

@@ -305,7 +305,8 @@ class SumsService:
             reply, _ = await calls.call(
                 self._env.rpc, address, volume_rpc.MARK, request, timeout=MARK_TIMEOUT
             )
-            if reply.cycle == JOURNALED:  # COMPAT(0.2): it echoes this value, and builds no tree.
+            # COMPAT(0.2): its leader echoes this value, and builds no tree.
+            if reply.cycle == request.round == JOURNALED:
                 request = MarkRequest(volume, round=SAME)
                 wanted = None
                 continue

@@ -15,7 +15,7 @@ from dfs.volume import entries
 from dfs.volume.effects import DataPart, Effect
 from dfs.volume.entries import JournalEntry
 from dfs.volume.grants.host_fences import HostFence
-from dfs.volume.records.leader_params import without_clashing_labels
+from dfs.volume.records.labels import checkpoint_params
 from dfs.volume.records.params import GrantFields, VolumeParams
 
 # The fields of a `SessionEntry`, followed by those of the session's `LastCommit`.
@@ -159,7 +159,7 @@ class CheckpointEntry(NamedTuple):
         """Name the fields of the control state; raises `Corrupt` if some are missing."""
         try:
             control = StoredControl._make(self.control[: len(StoredControl._fields)])
-            return control._replace(params=without_clashing_labels(control.params))
+            return control._replace(params=checkpoint_params(control.params))
         except (TypeError, ValueError, KeyError) as e:
             raise Corrupt(f"malformed control state: {e}") from e
 

@@ -58,7 +58,7 @@ class VolumeParams(_OtherKeys, total=False):
     geo: Mapping[str, Any] | None  # `dfs.client.volumes.links`
     copy_of: str
     csi: Mapping[str, Any]  # `dfs.csi.names`
-    # The leader maintains the others, and `leader_params.py` lists them.
+    # The leader maintains the others, and `labels.py` lists them.
     round: int  # the GC cycle
     timeline: int
     watched: bool

@@ -62,7 +62,8 @@ async def force_checkpoint(
         else:
             heard = clock.monotonic()
             last = None
-            if reply.cycle == JOURNALED:  # COMPAT(0.2): it echoes this value, and builds no tree.
+            # COMPAT(0.2): its leader echoes this value, and builds no tree.
+            if reply.cycle == number == JOURNALED:
                 number = SAME
                 wanted = -1
                 continue
