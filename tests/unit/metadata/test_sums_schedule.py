@@ -22,7 +22,7 @@ CYCLES = 10
 async def test_slow_updates_follow_only_the_gc_cycles(monkeypatch, seconds, per_cycle):
     async def mark(*_, **__):
         await trio.sleep(seconds)
-        return SimpleNamespace(marked=1, covered=1, root=b""), b""
+        return SimpleNamespace(cycle=0, marked=1, covered=1, root=b""), b""
 
     async def keep_asking(method, pause):
         while True:
@@ -52,7 +52,7 @@ async def test_a_requested_update_is_deferred_only_briefly(monkeypatch):
         deferred.append((at_first, are_jobs_deferred()))
         return True
 
-    mark = SimpleNamespace(marked=1, covered=1, root=b"")
+    mark = SimpleNamespace(cycle=0, marked=1, covered=1, root=b"")
     monkeypatch.setattr(calls, "call", AsyncMock(return_value=(mark, b"")))
     env = Mock(clock=Mock(monotonic=trio.current_time))
     cluster = Mock(volume_replicas=lambda _: [NODE])
@@ -71,7 +71,7 @@ async def test_pauses_that_exceed_an_update_do_not_stop_the_node(monkeypatch):
         note_job_pauses(0.25)
         return True
 
-    mark = SimpleNamespace(marked=1, covered=1, root=b"")
+    mark = SimpleNamespace(cycle=0, marked=1, covered=1, root=b"")
     monkeypatch.setattr(calls, "call", AsyncMock(return_value=(mark, b"")))
     env = Mock(clock=Mock(monotonic=trio.current_time))
     cluster = Mock(volume_replicas=lambda _: [NODE])
