@@ -54,6 +54,7 @@ from dfs.metadata.gc.quotas import QuotaEnforcer, writable
 from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.gc.retentionclock import CycleTime
+from dfs.metadata.gc.skipping import skip_to_cycle
 from dfs.rpc import calls
 from dfs.volume.entries import BARRIER, NEXT
 from dfs.volume.records.session_kinds import WorkerName
@@ -151,6 +152,7 @@ class GcCycle:
         self._needs_space = False  # A disk has reached a level, or is about to.
         self._may_keep_trees = True  # No metadata disk has passed its second level.
         self._kept_for_watches = 0  # tree nodes
+        self._latest_cycle = 0  # of the volumes that are ahead of this cycle
 
     async def run(self) -> GcReport:
         """Run the cycle. Raises `DfsError` if it cannot begin with a unique number."""
@@ -233,6 +235,8 @@ class GcCycle:
         await self._limits.enforce(self._expiry_time(), garbage_is_left=behind)
         report.totals = self._counts.totals()
         report.totals["waiting"] -= self._kept_for_watches  # No writer should wait for these.
+        if self._latest_cycle:
+            await skip_to_cycle(self._cluster, self._latest_cycle)
         report.took = clock.monotonic() - started
         self._counts.put_note(TOOK, round(report.took))
         return report
@@ -327,6 +331,7 @@ class GcCycle:
                 # The leader marks no earlier cycle, so this tree may lack the latest commits.
                 why = f"its leader is at GC cycle {found.gc_cycle}, which is ahead of {number}"
                 self._hold(f"volume {info.name}: {why}", info.params.get("salt", b""))
+                self._latest_cycle = max(self._latest_cycle, found.gc_cycle)
                 return
             marks[info.volume_id] = found
             older = [

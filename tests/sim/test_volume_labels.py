@@ -49,9 +49,9 @@ async def write(world):
         await write_file(fs, ROOT_INO, b"file", DATA)
 
 
-async def read(world):
+async def read(world, name=b"file"):
     async with world.filesystem(world.connect("reader"), "v") as fs:
-        found = await fs.lookup(ROOT_INO, b"file")
+        found = await fs.lookup(ROOT_INO, name)
         return await read_file(fs, found.ino)
 
 
@@ -93,7 +93,8 @@ async def test_the_leader_ignores_a_label_in_an_older_checkpoint(value, monkeypa
         assert await read(world) == DATA
 
 
-async def test_the_gc_deletes_nothing_of_a_volume_whose_cycle_is_ahead():
+@pytest.mark.parametrize("label", [2026, 1_800_000_000, 1_800_000_000 * 10**9])
+async def test_the_gc_keeps_the_data_of_a_volume_whose_cycle_is_ahead_and_catches_up(label):
     async with make_whole_cluster(Random(1)) as world:
         operator = world.connect("operator")
         counts = RefCounts(":memory:")
@@ -101,10 +102,18 @@ async def test_the_gc_deletes_nothing_of_a_volume_whose_cycle_is_ahead():
         await collect(operator, counts, 2)
         await write(world)
         # A label "round" in a checkpoint of release 0.1 has this effect.
-        leader(world, info.volume_id).term.core.gc_cycle = 2026
+        leader(world, info.volume_id).term.core.gc_cycle = label
+        assert "ahead of" in str((await collect(operator, counts, 1)).held_up)
         report = await collect(operator, counts, 5)
+        assert (report.round, report.held_up) == (label + 5, [])
         assert await read(world) == DATA
-        assert "ahead of" in str(report.held_up)
+
+        async with world.filesystem(world.connect("writer"), "v") as fs:
+            await write_file(fs, ROOT_INO, b"later", DATA[::-1])
+        await restart_all_nodes(world)
+        assert not (await collect(operator, counts, 4)).held_up
+        assert await read(world) == DATA
+        assert await read(world, b"later") == DATA[::-1]
 
 
 def test_all_parameters_of_the_leader_are_listed():
