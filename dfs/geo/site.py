@@ -33,7 +33,7 @@ from dfs.geo.merge.state import SharedState, SiteActor
 from dfs.geo.policy import ConflictPolicy
 from dfs.geo.redundancy import SiteChunks
 from dfs.geo.roles import FetchedOffer, VolumeRole
-from dfs.geo.space.catch_up import StepwiseCatchUp, all_workers_can_await
+from dfs.geo.space.catch_up import StepwiseCatchUp, obstacle_to_awaiting
 from dfs.geo.space.demand import PlannedFetch
 from dfs.geo.storage import MARKED, ClusterTrees
 from dfs.geo.trees import TreeDraft
@@ -132,13 +132,17 @@ class SiteRole(VolumeRole):
         return True
 
     async def _await_with_peer(self) -> None:
-        catch_up = self._catch_up
-        if not (catch_up.is_active or await all_workers_can_await(self._store.volumes.cluster)):
+        if obstacle := await self._obstacle_to_awaiting():
             raise Busy(
-                "it lacks the data of some changes, and can pass on the others only after all"
-                " metadata nodes of this cluster are upgraded"
+                f"it lacks the data of some changes. To receive the others, {obstacle} of this"
+                " cluster"
             )
-        await catch_up.begin()
+        await self._catch_up.begin()
+
+    async def _obstacle_to_awaiting(self) -> str:
+        if self._catch_up.is_active:
+            return ""
+        return await obstacle_to_awaiting(self._store.volumes.cluster)
 
     async def _plan_space(
         self,
@@ -163,10 +167,11 @@ class SiteRole(VolumeRole):
         if (shortage := await fetcher.space.shortage(plan)) is None:
             return None
         await fetcher.drop_outdated(peer, offer.shared)
-        is_possible = await all_workers_can_await(self._store.volumes.cluster)
-        needed = shortage.demand.stepwise if is_possible else shortage.demand.added
-        if needed > shortage.free:
-            raise shortage.error(needed, _WAY_OUT)
+        if shortage.demand.stepwise > shortage.free:
+            raise shortage.error(shortage.demand.stepwise, _WAY_OUT)
+        if obstacle := await self._obstacle_to_awaiting():
+            way_out = f"add capacity there, or {obstacle}, so that files can arrive one by one"
+            raise shortage.error(shortage.demand.added, way_out)
         await fetcher.begin(SHARED)
         await self._catch_up.begin()
         return awaited

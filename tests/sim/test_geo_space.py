@@ -2,12 +2,13 @@
 
 from contextlib import suppress
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 from dfs.cluster.map import CHUNK
-from dfs.errors import DeadlineExceeded
+from dfs.errors import DeadlineExceeded, Unreachable
 from dfs.geo import control, fetch, linking
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.wire.geo_report import MIRROR, SITE
@@ -127,6 +128,33 @@ async def test_a_site_takes_in_rewritten_files_one_by_one(monkeypatch, save):
         report = await b.operate(control.current_report)
         assert (report.errors, report.awaits) == ({}, False)
         assert b.world.nodes(CHUNK)[0].status()["lost"] == 0
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("status", "advice"),
+    [(Unreachable("it is down"), "start or remove"), ({"version": "0.6.0"}, "upgrade")],
+    ids=["silent", "old"],
+)
+async def test_files_await_their_chunks_only_if_every_node_knows_that(monkeypatch, status, advice):
+    async def call(*_, **__):
+        if isinstance(status, Exception):
+            raise status
+        return SimpleNamespace(status=status), b""
+
+    async with linked() as (a, b):
+        await write(a, **files(*"123"))
+        await sent(a)
+        limit_space(monkeypatch, b, chunks=5, reported=True)
+        with monkeypatch.context() as patch:
+            patch.setattr("dfs.geo.space.catch_up.calls", SimpleNamespace(call=call))
+            async with outage(b):
+                await write(a, **rewritten(*"123"))
+            with pytest.raises(DeadlineExceeded, match=f"{advice} the metadata node"):
+                await sent(a, timeout=10)
+            assert await b.files() == files(*"123")
+        await catch_up(a, b)
+        assert await b.files() == rewritten(*"123")
 
 
 @pytest.mark.full

@@ -50,17 +50,26 @@ RETRY = 5.0  # seconds after a pass that has left files incomplete
 TIMEOUT = 5.0  # seconds for a node's status
 
 
-async def all_workers_can_await(cluster: Cluster) -> bool:
-    """COMPAT(0.6): its worker would apply a new file without asking for the chunks."""
+async def obstacle_to_awaiting(cluster: Cluster) -> str:
+    """What the operator must do before a catch-up may begin, or "" if it may.
 
-    async def ask(address: str) -> str:
+    COMPAT(0.6): its worker would apply a new file without asking for the chunks. A silent node
+    may return with that release and become the worker, so every node must answer.
+    """
+
+    async def is_upgraded(address: str) -> bool:
         reply, _ = await calls.call(cluster.rpc, address, node_rpc.STATUS, (), timeout=TIMEOUT)
-        return reply.status.get("version", "0.0")
+        release = reply.status.get("version", "0.0").split(".")[:2]
+        return [int(part) for part in release] >= [0, 7]
 
-    addresses = [node.metadata_addr for node in cluster.get_map().nodes if node.metadata_addr]
-    answers = (await all_answers(addresses, ask)).values()
-    versions = [answer.split(".")[:2] for answer in answers if not isinstance(answer, DfsError)]
-    return all([*map(int, version)] >= [0, 7] for version in versions)
+    nodes = cluster.get_map().nodes
+    names = {node.metadata_addr: node.name for node in nodes if node.metadata_addr}
+    for address, answer in (await all_answers(names, is_upgraded)).items():
+        if isinstance(answer, DfsError):
+            return f"start or remove the metadata node {names[address]}"
+        if not answer:
+            return f"upgrade the metadata node {names[address]}"
+    return ""
 
 
 class StepwiseCatchUp:
