@@ -7,13 +7,15 @@ away from the original is copied with its permissions, so it does the same for t
 finds a copy beside the working names.
 
 Garbage collection may have deleted the lost session's tree while the client was away. Only the
-cached nodes are then readable. A copy gets what they have, and always the buffered writes.
+cached nodes are then readable. A copy gets what they have, and always the extents that have changed
+since that tree and the buffered writes.
 """
 
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from typing import NamedTuple, TypeVar
 
 import trio
@@ -36,6 +38,7 @@ from dfs.volume import effects as fx
 from dfs.volume import extents, held, holes, items
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.localtxn import LocalTxn
+from dfs.volume.overlay import Item
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
@@ -141,14 +144,12 @@ class ConflictCopies:
 
     async def _save(self, session: Session, ino: int, buffer: WriteBuffer | None) -> None:
         plan = await self._plan(session, ino)
-        group = items.group(ino, items.EXTENT)
         whole = True
         created = False
         after = b""
         copied = 0
         while True:
-            scan = partial(Txn.scan, group=group, after=after, limit=PAGE)
-            page = await self._read_part(session, ino, scan) or []
+            page = await self._read_extents(session, ino, after)
             found = extents.decode(page)
             is_last = len(page) < PAGE
             oldest, gone = await renew_extents(session, self._chunks, found, self._retained)
@@ -182,6 +183,15 @@ class ConflictCopies:
         if ino not in self._numbers:
             self._numbers[ino] = await session.allocate_ino()
         return _CopyPlan(self._numbers[ino], inode, extras, parents, name, original.size)
+
+    async def _read_extents(self, session: Session, ino: int, after: bytes) -> list[Item]:
+        """Return the next page of extents, or of the changed ones if the tree lacks a part."""
+        group = items.group(ino, items.EXTENT)
+        for scan in Txn.scan, _scan_changes:
+            op = partial(scan, group=group, after=after, limit=PAGE)
+            if (page := await self._read_part(session, ino, op)) is not None:
+                return page
+        return []
 
     async def _read_part(self, session: Session, ino: int, op: Callable[[Txn], T]) -> T | None:
         """Read a part of an original. If it was collected, note that and return None."""
@@ -329,6 +339,15 @@ def _may_hold_copies(existing: Inode, wanted: _Directory) -> bool:
 def _other_name(name: bytes) -> bytes:
     """Return the next name to try, which is different and not too long."""
     return name + b"~" if len(name) < items.MAX_NAME else b"~"
+
+
+def _scan_changes(txn: Txn, group: bytes, after: bytes, limit: int) -> list[Item]:
+    """Like `Txn.scan`, but omit the items of the tree, so that no tree node is needed."""
+    start = after + b"\0" if after else group
+    keys = txn.view.changed_between(start, items.group_end(group))
+    changes = ((key, txn.view.changed(key)) for key in keys)
+    present = ((key, value) for key, value in changes if value is not None)
+    return list(islice(present, limit))
 
 
 def _extras(ino: int, inode: Inode, txn: Txn) -> list[tuple[bytes, bytes]]:

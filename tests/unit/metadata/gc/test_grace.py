@@ -176,9 +176,48 @@ async def test_buffered_writes_are_saved_whatever_is_left_of_the_old_tree(unread
         await trio.sleep(60)
         (copy,) = (await saved_files(gc)).values()
         is_whole = unreadable == "path"
-        assert copy == (b"final version" if is_whole else b"final".ljust(len(copy), b"\0"))
+        # The first version is in no tree yet, but the copy needs the inode for its size.
+        assert copy == (b"final" if unreadable == "inode" else b"final version")
         assert ("(saved as" if is_whole else "(partly saved as") in laptop.crashes.message
         assert ("/(unknown path)/" in laptop.crashes.message) == (unreadable != "extents")
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_closed_work_is_saved_although_the_old_tree_has_expired(is_new):
+    """Under a write lease, the data of a closed file is in the view, and no longer in a buffer."""
+    work = b"an hour's work"
+
+    async def overwrite(fs, ino, data):
+        handle = await fs.open(ino, writable=True)
+        await fs.write(handle, 0, data)
+        await fs.fsync(handle)
+        await fs.release(handle)
+
+    async with gc_cluster(history="1m:2m") as gc, mount(gc, "laptop") as laptop:
+        ino = await write_file(laptop, ROOT_INO, b"report", b"first version")
+        await minutes(gc, 2)
+        for n in range(30):  # These earn it the write lease.
+            await write_file(laptop, ROOT_INO, b"%d" % n, b"")
+        await laptop.session.commit_pending()
+        handle = await laptop.open(ino, writable=True)
+        gc.world.network.isolate("laptop")
+        with trio.fail_after(1):
+            await laptop.write(handle, 0, b"x" if is_new else work)
+            await laptop.flush(handle)
+            await laptop.release(handle)
+            if is_new:
+                _, handle = await laptop.create(ROOT_INO, b"new", 0o644)
+                await laptop.write(handle, 0, work)
+                await laptop.flush(handle)
+                await laptop.release(handle)
+        laptop.session.shrink_nodes(0)
+        async with gc.world.filesystem(gc.world.connect("other"), "v") as other:
+            for n in range(8):
+                await overwrite(other, ino, b"version %d" % n)
+                await minutes(gc, 1)
+        gc.world.network.heal()
+        await trio.sleep(90)
+        assert work in (await saved_files(gc)).values(), laptop.crashes.message
 
 
 @pytest.mark.parametrize(
