@@ -152,7 +152,7 @@ class GcCycle:
         self._needs_space = False  # A disk has reached a level, or is about to.
         self._may_keep_trees = True  # No metadata disk has passed its second level.
         self._kept_for_watches = 0  # tree nodes
-        self._latest_cycle = 0  # of the volumes that are ahead of this cycle
+        self._latest_cycle = 0  # of the volumes and daemons that are ahead of this cycle
 
     async def run(self) -> GcReport:
         """Run the cycle. Raises `DfsError` if it cannot begin with a unique number."""
@@ -236,10 +236,15 @@ class GcCycle:
         report.totals = self._counts.totals()
         report.totals["waiting"] -= self._kept_for_watches  # No writer should wait for these.
         if self._latest_cycle:
-            await skip_to_cycle(self._cluster, self._latest_cycle)
+            await self._skip_to(self._latest_cycle)
         report.took = clock.monotonic() - started
         self._counts.put_note(TOOK, round(report.took))
         return report
+
+    async def _skip_to(self, number: int) -> None:
+        if await skip_to_cycle(self._cluster, number):
+            # A volume that is ahead accepts no chunks until the chunkservers know its cycle.
+            await self._announce(number)
 
     async def _check_pause(self) -> None:
         """Make the rest of the cycle a dry one if the operator has paused the collection."""
@@ -274,14 +279,14 @@ class GcCycle:
 
         async def announce_to(kind: int, node: ClusterNode) -> None:
             name = f"{ROLES[kind]} daemon of {node.name}"
+            send = partial(self._call, kind, node.number, gc_rpc.ROUND, timeout=ANNOUNCE_TIMEOUT)
             try:
-                reply = await self._call(
-                    kind,
-                    node.number,
-                    gc_rpc.ROUND,
-                    gc_rpc.GcRoundRequest(round=number),
-                    ANNOUNCE_TIMEOUT,
-                )
+                reply = await send(gc_rpc.GcRoundRequest(round=number))
+                if not reply.previous_cycle:  # The daemon is new, or knows a later cycle.
+                    known = (await send(gc_rpc.GcRoundRequest(round=0))).previous_cycle
+                    if known > number:
+                        self.report.held_up.append(f"the {name} is at the later GC cycle {known}")
+                        self._latest_cycle = max(self._latest_cycle, known)
             except UnknownMethod:
                 self._hold(f"the {name} runs a version without garbage collection: upgrade it")
             except DfsError as e:  # it deletes nothing, and is checked again when it returns

@@ -104,12 +104,10 @@ async def test_the_gc_keeps_the_data_of_a_volume_whose_cycle_is_ahead_and_catche
         # A label "round" in a checkpoint of release 0.1 has this effect.
         leader(world, info.volume_id).term.core.gc_cycle = label
         assert "ahead of" in str((await collect(operator, counts, 1)).held_up)
-        report = await collect(operator, counts, 5)
-        assert (report.round, report.held_up) == (label + 5, [])
-        assert await read(world) == DATA
-
         async with world.filesystem(world.connect("writer"), "v") as fs:
             await write_file(fs, ROOT_INO, b"later", DATA[::-1])
+        report = await collect(operator, counts, 5)
+        assert (report.round, report.held_up) == (label + 5, [])
         await restart_all_nodes(world)
         assert not (await collect(operator, counts, 4)).held_up
         assert await read(world) == DATA

@@ -31,3 +31,20 @@ async def test_a_new_chunk_on_a_server_that_missed_cycles_is_not_deleted(
                 await hear(number + 2)
             await gc.round(urgent=True)
             assert bool(server.store.has(chunk_id)) == survives
+
+
+async def test_garbage_goes_although_the_chunkservers_know_a_later_cycle():
+    """A forced recovery from a node that was down for a day leaves this state."""
+    async with gc_cluster() as gc:
+        await gc.round(3)
+        async with gc.world.filesystem(gc.world.connect("writer"), "v") as fs:
+            await gc.write(fs, b"kept")
+            kept = gc.chunks()
+            for node in gc.world.nodes("chunk"):
+                await node.cycles.hear(1443)
+            await gc.write(fs, b"removed")
+            assert "at the later GC cycle 1443" in str((await gc.round()).held_up)
+            await gc.remove(fs, b"removed")
+            report = await gc.round(6, urgent=True)
+            assert (report.round, report.held_up, gc.chunks()) == (1449, [], kept)
+            assert await gc.read(fs, b"kept") == gc.data[b"kept"]
