@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.cluster.map import CHUNK
+from dfs.cluster.formats import NEWEST, PLAIN
+from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import DeadlineExceeded, Unreachable
 from dfs.geo import control, fetch, linking
 from dfs.testing.geo.site_cluster import make_sites
@@ -132,11 +133,17 @@ async def test_a_site_takes_in_rewritten_files_one_by_one(monkeypatch, save):
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("status", "advice"),
-    [(Unreachable("it is down"), "start or remove"), ({"version": "0.6.0"}, "upgrade")],
-    ids=["silent", "old"],
+    ("status", "founding_format", "advice"),
+    [
+        (Unreachable("it is down"), PLAIN, "start or remove the metadata node"),
+        ({"version": "0.6.0"}, NEWEST, "upgrade the metadata node"),
+        (Unreachable("it is down"), NEWEST, "It has yet to fetch"),
+    ],
+    ids=["silent", "old", "silent-in-a-new-cluster"],
 )
-async def test_files_await_their_chunks_only_if_every_node_knows_that(monkeypatch, status, advice):
+async def test_files_await_their_chunks_only_if_no_node_may_be_of_release_0_6(
+    monkeypatch, status, founding_format, advice
+):
     async def call(*_, **__):
         if isinstance(status, Exception):
             raise status
@@ -148,11 +155,13 @@ async def test_files_await_their_chunks_only_if_every_node_knows_that(monkeypatc
         limit_space(monkeypatch, b, chunks=5, reported=True)
         with monkeypatch.context() as patch:
             patch.setattr("dfs.geo.space.catch_up.calls", SimpleNamespace(call=call))
+            patch.setattr(ClusterMap, "founding_format", founding_format)
             async with outage(b):
                 await write(a, **rewritten(*"123"))
-            with pytest.raises(DeadlineExceeded, match=f"{advice} the metadata node"):
+            with pytest.raises(DeadlineExceeded, match=advice):
                 await sent(a, timeout=10)
-            assert await b.files() == files(*"123")
+            is_refused = "metadata node" in advice
+            assert (await b.files() == files(*"123")) == is_refused
         await catch_up(a, b)
         assert await b.files() == rewritten(*"123")
 

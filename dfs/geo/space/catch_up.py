@@ -22,6 +22,7 @@ from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.connect import Cluster
 from dfs.client.scheduler.demand import Urgency, transferring
+from dfs.cluster.formats import PLAIN
 from dfs.errors import Corrupt, DfsError, DiskFull, NotFound
 from dfs.geo.fetch import PeerStorage
 from dfs.geo.merge.awaited import AwaitedVersion
@@ -54,7 +55,7 @@ async def obstacle_to_awaiting(cluster: Cluster) -> str:
     """What the operator must do before a catch-up may begin, or "" if it may.
 
     COMPAT(0.6): its worker would apply a new file without asking for the chunks. A silent node
-    may return with that release and become the worker, so every node must answer.
+    may return with that release and become the worker, unless a later one has created the cluster.
     """
 
     async def is_upgraded(address: str) -> bool:
@@ -62,12 +63,13 @@ async def obstacle_to_awaiting(cluster: Cluster) -> str:
         release = reply.status.get("version", "0.0").split(".")[:2]
         return [int(part) for part in release] >= [0, 7]
 
-    nodes = cluster.get_map().nodes
-    names = {node.metadata_addr: node.name for node in nodes if node.metadata_addr}
+    members = cluster.get_map()
+    may_be_old = members.founding_format == PLAIN  # Only release 0.7 and later record another.
+    names = {node.metadata_addr: node.name for node in members.nodes if node.metadata_addr}
     for address, answer in (await all_answers(names, is_upgraded)).items():
-        if isinstance(answer, DfsError):
+        if isinstance(answer, DfsError) and may_be_old:
             return f"start or remove the metadata node {names[address]}"
-        if not answer:
+        if answer is False:
             return f"upgrade the metadata node {names[address]}"
     return ""
 
