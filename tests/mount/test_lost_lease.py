@@ -156,6 +156,7 @@ def test_a_conflict_saves_the_files_and_fences_the_mount_across_processes(cluste
     wait_gone(supervisor)
 
 
+@pytest.mark.kernel_transport("with pyfuse3, the cluster does not hold the locks")
 def test_a_mount_that_lost_a_lock_fails_every_call_until_one_command_replaces_it(cluster, tmp_path):
     """The four mounts share one pause, because each pause takes 15 s."""
     port = free_ports(1)

@@ -257,6 +257,7 @@ def test_two_mounts_keep_to_one_quota(sides, limited):
 
 
 @pytest.mark.full
+@pytest.mark.kernel_transport("--writeback-cache needs it")
 def test_the_writeback_cache_keeps_what_does_not_fit_and_reports_it_at_fsync(sides):
     sides.cluster.dfs("volume", "create", "--quota-bytes", "1MiB", "q7")
     m = sides.cluster.mount("q7", sides.base / "quota-q7", "--exclusive", "--writeback-cache")
