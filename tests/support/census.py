@@ -49,6 +49,7 @@ BOUNDED = {
     "ChunkHeader*": "ShortCircuitReader._locations",
     "*Locks._pids": "MAX_PIDS",
     "LockSurvey.pids": "MountLocks._pids",
+    "_Grant": "REMEMBERED in GrantPaths",
     "KnownPlaces._*": "MAX_DIRECTORIES",
     "ReplacedDirectories._changed": "MAX_CHANGED",
     "KernelWalks._checked": "MAX_CHECKED",
