@@ -11,8 +11,8 @@ again. Small limits make each absence a long one, whose grants overflow the lead
 """
 
 import errno
-from collections.abc import AsyncIterator
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from enum import Enum
 from itertools import count
 from math import inf
@@ -269,13 +269,24 @@ async def _lock_once(fs: FileSystem, ino: int) -> bool:
     return True
 
 
+@contextmanager
+def _readmitting() -> Iterator[None]:
+    """Remove the leader's check and the client's, because either keeps the client out."""
+    with (
+        mock.patch.object(eviction, "refusal_of_return", lambda *_: None),
+        mock.patch.object(reintegrator, "rules_out_writers", lambda *_: True),
+    ):
+        yield
+
+
 def _broken(mutant: str | None) -> AbstractContextManager[object]:
+    if mutant == "readmitted":
+        return _readmitting()
     patches: dict[str, tuple[object, str, object]] = {
         "memory_only": (LockHistoryKeeper, "begin_absence", lambda *_: None),
         "reader_ends": (SessionState, "_may_resume_exclusive", False),
         "unrecorded": (ClientAbsences, "unrecorded", lambda *_: ()),
         "unseen_locks": (ClientAbsences, "apply_exclusive_open", lambda *_: None),
-        "readmitted": (eviction, "refusal_of_return", lambda *_: None),
         "whole_loan": (OpenSessions, "has_absent_client", False),
         "beyond_loan": (lock_client, "is_within", lambda *_: True),
         "no_spans": (grant_record, "_join", lambda *_, **__: []),
