@@ -5,6 +5,7 @@
 VENV="$ROOT/.venv"
 INSTALLING="$VENV/.installing" # exists during an installation, and after an interrupted one
 PRINT_VERSION='import sys; print(sys.version)'
+PRINT_REAL_PATH='import os, sys; print(os.path.realpath(sys.executable))'
 
 say() { printf '== %s\n' "$*"; }
 die() {
@@ -16,7 +17,7 @@ die() {
 # "plain" for other builds, on which dfs needs 6 to 20 % more CPU time, and nothing if it is too old.
 # Debian's Python does not report its build options, so it is recognized by its installation schemes.
 JUDGE_PYTHON='import sys, sysconfig
-if sys.version_info >= (3, 11):
+if sys.version_info >= (3, 15):
     built = sysconfig.get_config_var("CONFIG_ARGS") or ""
     quick = "--enable-optimizations" in built or "deb_system" in sysconfig.get_scheme_names()
     print("optimised" if quick else "plain")'
@@ -27,11 +28,11 @@ find_python() {
     local candidate first=""
     if [ -n "${DFS_PYTHON:-}" ]; then
         [ -n "$("$DFS_PYTHON" -c "$JUDGE_PYTHON" 2>/dev/null)" ] ||
-            die "DFS_PYTHON=$DFS_PYTHON is not Python 3.11 or newer"
+            die "DFS_PYTHON=$DFS_PYTHON is not Python 3.15 or newer"
         command -v "$DFS_PYTHON"
         return
     fi
-    for candidate in python3.11 python3 /usr/bin/python3.11 /usr/bin/python3; do
+    for candidate in python3.15 python3; do
         case $("$candidate" -c "$JUDGE_PYTHON" 2>/dev/null) in
         optimised)
             if can_install || [ -z "$(missing_for_python "$candidate")" ]; then
@@ -44,7 +45,7 @@ find_python() {
         esac
         first=${first:-$candidate}
     done
-    [ -n "$first" ] || die "Python 3.11 or newer is needed: apt-get install python3"
+    [ -n "$first" ] || die "no Python 3.15 or newer is on PATH: install it as docs/install.md says, or set DFS_PYTHON"
     command -v "$first"
 }
 
@@ -98,6 +99,8 @@ install_environment() (
         rm -rf "${VENV:?}"/{.installed-*,bin,lib,lib64,include,share,pyvenv.cfg}
     fi
     touch "$INSTALLING"
+    # pyenv's links lie in a home directory, through which other users cannot reach the interpreter.
+    python=$("$python" -c "$PRINT_REAL_PATH")
     "$python" -m venv "$VENV" || die "could not create $VENV"
     "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check \
         --constraint "$ROOT/requirements.lock" --editable "${ROOT}[$extras]" </dev/null || status=$?

@@ -36,7 +36,7 @@ def _find_foreign(name: str) -> ModuleSpec | None:
     """Find what `import NAME` would load if dfs were not installed."""
     path = [entry for entry in sys.path if not _has_placeholder(entry, name)]
     for finder in sys.meta_path:
-        if not hasattr(finder, "find_spec"):  # Python 3.11 still accepts the older protocol.
+        if not hasattr(finder, "find_spec"):  # The import system skips such a finder too.
             continue
         spec = finder.find_spec(name, path if finder is PathFinder else None)
         if spec is not None and not _is_placeholder(spec) and not _is_data_directory(spec):

@@ -6,7 +6,8 @@ Every engine loads the same batches in the same order and syncs after each, then
 reads; each runs in a process of its own, so that the memory shown is its own.  Caches of blocks
 have 64 MiB in all of them, except that LMDB has none but the page cache.  RocksDB has a Bloom
 filter of 12 bits per key, a write buffer of 64 MiB and zstd, as the store has; LMDB maps the file
-and keeps everything plain.  RocksDB and LMDB are not needed to use dfs: `pip install -e .[bench]`.
+and keeps everything plain.  RocksDB and LMDB are not needed to use dfs: the extras `bench-rocksdb`
+and `bench` install them.
 """
 
 import argparse
@@ -271,7 +272,7 @@ def main():
     for engine in args.only.split(","):
         module = {"rocksdb": "rocksdict", "lmdb": "lmdb"}.get(engine)
         if module and subprocess.run([sys.executable, "-c", f"import {module}"], capture_output=True, check=False).returncode:  # fmt: skip
-            print(f"{engine} is left out: {module} is not installed (pip install -e '.[bench]')")
+            print(f"{engine} is left out: {module} is not installed (pip install {module})")
         else:
             engines.append(engine)
     for name in DATA:

@@ -35,10 +35,7 @@ def prepare_for_forks() -> None:
     malloc = signature(("malloc", ctypes.CDLL(None)))
     python_malloc = signature(("PyObject_Malloc", ctypes.pythonapi))
     # Each name that a fork evicted from this cache would cost it a page.
-    if sys.version_info >= (3, 13):
-        sys._clear_internal_caches()
-    else:
-        sys._clear_type_cache()
+    sys._clear_internal_caches()
     freeze_startup_objects()
     for allocate, sizes in ((malloc, _C_SIZES), (python_malloc, _PYTHON_SIZES)):
         for size in sizes:

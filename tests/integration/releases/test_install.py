@@ -23,7 +23,7 @@ from tests.support.plugins.needs import require
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = ("dfs", "metadata", "chunkserver", "fuse")
-DEVELOPMENT_EXTRAS = ("unprivileged-test", "test-quick", "test", "bench")
+DEVELOPMENT_EXTRAS = ("unprivileged-test", "test-quick", "test", "bench", "bench-rocksdb")
 # Tests for the libraries that `main_job` does not use, or hardly.
 USERS_OF_LIBRARIES = (
     # awscrt and h11

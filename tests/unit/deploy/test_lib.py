@@ -38,18 +38,18 @@ def find(**more):
 
 
 def test_an_optimised_python_is_preferred(pythons):
-    plain = pythons("python3.11", "plain")
+    plain = pythons("python3.15", "plain")
     quick = pythons("python3", "optimised")
     assert find() == quick
     assert find(DFS_PYTHON=plain) == plain, "an explicitly named interpreter is used"
-    pythons("python3.11", "optimised")
+    pythons("python3.15", "optimised")
     assert find() == plain
 
 
 def test_a_python_that_was_asked_for_and_cannot_be_used_is_named(pythons):
     pythons("python3", "optimised")
     old = pythons("old", "")
-    assert find(DFS_PYTHON=old).endswith(f"DFS_PYTHON={old} is not Python 3.11 or newer")
+    assert find(DFS_PYTHON=old).endswith(f"DFS_PYTHON={old} is not Python 3.15 or newer")
 
 
 def test_copies_are_compared_by_the_text_of_their_symlinks(tmp_path):

@@ -13,6 +13,7 @@ PYTHON = """#!/bin/bash
 case $2 in
 venv) mkdir -p "$3/bin" "$3/lib"; cp "$0" "$3/bin/python"; eval "$venv" ;;
 pip) cp "$0" "${0%/*}/dfs"; eval "$pip" ;;
+*realpath*) echo "$0" ;;
 *) echo plain ;;
 esac
 """
