@@ -14,7 +14,7 @@ import functools
 import os
 import shutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from typing import BinaryIO, Concatenate, Generic, ParamSpec, TypeVar, Unpack
+from typing import BinaryIO, Concatenate, Unpack
 
 import trio
 
@@ -29,21 +29,16 @@ from dfs.client.volume import BLOCK, Path, Volume
 from dfs.system.contexts import ClusterChoice
 from dfs.system.scheduling.trio_thread import TrioThread
 
-P = ParamSpec("P")
-T = TypeVar("T")
-S = TypeVar("S")
-S_co = TypeVar("S_co", covariant=True)  # `KeyStore` inherits methods that `BlockingKeys` wraps.
 
-
-class _Twin(Generic[S_co]):
+class _Twin[S]:
     """Something asynchronous, and the thread that it lives in."""
 
-    def __init__(self, thread: TrioThread[object], inner: S_co) -> None:
+    def __init__(self, thread: TrioThread[object], inner: S) -> None:
         self._thread = thread
         self._inner = inner
 
 
-def _call(
+def _call[S, **P, T](
     method: Callable[Concatenate[S, P], Awaitable[T]],
 ) -> Callable[Concatenate[_Twin[S], P], T]:
     """The same method, waited for."""
@@ -55,10 +50,10 @@ def _call(
     return call
 
 
-class _InterruptibleIterator(Generic[T]):
+class _InterruptibleIterator[T]:
     """A generator that can be closed while it waits, as it does after Ctrl-C in the caller."""
 
-    def __init__(self, inner: AsyncGenerator[T, None]) -> None:
+    def __init__(self, inner: AsyncGenerator[T]) -> None:
         self._inner = inner
         self._running = trio.Semaphore(1)
         self._scope = trio.CancelScope()
@@ -78,8 +73,8 @@ class _InterruptibleIterator(Generic[T]):
             await self._inner.aclose()
 
 
-def _each(
-    method: Callable[Concatenate[S, P], AsyncGenerator[T, None]],
+def _each[S, **P, T](
+    method: Callable[Concatenate[S, P], AsyncGenerator[T]],
 ) -> Callable[Concatenate[_Twin[S], P], Iterator[T]]:
     """The same method as an iterator."""
 

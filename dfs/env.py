@@ -14,12 +14,9 @@ from enum import IntEnum
 from random import Random
 from typing import (
     Any,
-    Generic,
     NamedTuple,
     NewType,
     Protocol,
-    TypeVar,
-    TypeVarTuple,
     runtime_checkable,
 )
 
@@ -28,10 +25,7 @@ from dfs.base.clock import Clock
 from dfs.errors import DfsError
 from dfs.version import VERSION
 from dfs.wire.message_format import WireTuple
-from dfs.wire.method import ReplyT, RequestT
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 Buffer = bytes | bytearray | memoryview
 Buffers = Buffer | Sequence[Buffer]
 
@@ -163,7 +157,7 @@ class Disk(Protocol):
         """Real path for messages and for other processes; `sim:...` in the simulator."""
         ...
 
-    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run[*Ts, T](self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run a blocking function outside the event loop; cancellation does not interrupt it."""
         ...
 
@@ -245,11 +239,11 @@ class RequestContext:
 # Another node's reply to the same request, which a handler passes on unchanged.
 Forwarded = NewType("Forwarded", WireTuple)
 # A handler's reply and its payload. The caller always gets the payload as one buffer.
-Answer = tuple[ReplyT | Forwarded, Buffers]
+type Answer[ReplyT: WireTuple] = tuple[ReplyT | Forwarded, Buffers]
 Reply = tuple[object, Buffers]  # the answer to any method, as a transport sees it
 
 
-class Deferred(Generic[ReplyT]):
+class Deferred[ReplyT: WireTuple]:
     """A reply that a handler returns now and that a callback completes later.
 
     It saves the 20 us of a task where the result comes from a callback anyway. The handler must
@@ -279,8 +273,12 @@ class Deferred(Generic[ReplyT]):
             sink(self._answer)
 
 
-HandlerResult = Answer[ReplyT] | Deferred[ReplyT] | Awaitable[Answer[ReplyT]]
-MethodHandler = Callable[[RequestContext, RequestT, memoryview], HandlerResult[ReplyT]]
+type HandlerResult[ReplyT: WireTuple] = (
+    Answer[ReplyT] | Deferred[ReplyT] | Awaitable[Answer[ReplyT]]
+)
+type MethodHandler[RequestT: WireTuple, ReplyT: WireTuple] = Callable[
+    [RequestContext, RequestT, memoryview], HandlerResult[ReplyT]
+]
 # What a transport calls. `dfs.rpc.calls.serve` makes one from a `MethodHandler`.
 Handler = Callable[
     [RequestContext, WireTuple, memoryview], Reply | Deferred[Any] | Awaitable[Reply]

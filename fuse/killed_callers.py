@@ -12,7 +12,6 @@ import errno
 import signal
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import trio
 
@@ -20,7 +19,6 @@ from dfs.client.hard.outages import DEADLINE
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.callers import read_proc, status_field
 
-T = TypeVar("T")
 INTERVAL = 0.25  # seconds between checks
 MAX_ANSWERED = 4096  # handlers that may still run after their reply
 _SIGNALED, _KERNEL_THREAD = 0x400, 0x200000  # PF_SIGNALED and PF_KTHREAD in /proc/PID/stat
@@ -68,7 +66,7 @@ class KilledCallers:
         self._waiting: set[WatchedRequest] = set()
         self._answered: set[WatchedRequest] = set()
 
-    async def serve(self, request: WatchedRequest, handler: Awaitable[T]) -> T:
+    async def serve[T](self, request: WatchedRequest, handler: Awaitable[T]) -> T:
         """Await a handler, which may be cancelled if its caller is killed."""
         self._waiting.add(request)
         try:

@@ -112,7 +112,7 @@ class SessionFiles(SessionRecovery):
             os.close(file)
         self._dead.clear()
 
-    def __enter__(self) -> "SessionFiles":
+    def __enter__(self) -> SessionFiles:
         return self
 
     def __exit__(

@@ -152,7 +152,7 @@ class PartitionDigests:
         for _ in self.loading():
             pass
 
-    def loading(self) -> Generator[int, None, None]:
+    def loading(self) -> Generator[int]:
         """`load` in steps, each of which yields the number of rows read."""
         self._cache.clear()
         marker = self._view.get(BUILT) or b""
@@ -177,7 +177,7 @@ class PartitionDigests:
             except Corrupt:
                 yield from self._load_damaged(table)
 
-    def _load_damaged(self, table: int) -> Generator[int, None, None]:
+    def _load_damaged(self, table: int) -> Generator[int]:
         """Sum up the partitions one by one; what is left of a damaged one does not count.
 
         Its total means nothing until it is rebuilt, and reading a million sums one by one, as they

@@ -12,7 +12,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -34,7 +33,6 @@ from dfs.wire.volume_fields import ReplicaRequest
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 MAX_PINS = 16  # of one user in one volume
 PIN_LIFETIME = 24 * 3600  # seconds
 MAX_RUNNING = 4  # requests at a time, each of which has a session and a cache
@@ -97,7 +95,7 @@ class UserHistoryService:
         await self._transact(ctx, "rw", op)
         return (), b""
 
-    async def _transact(self, ctx: RequestContext, mode: str, op: Callable[[Txn], T]) -> T:
+    async def _transact[T](self, ctx: RequestContext, mode: str, op: Callable[[Txn], T]) -> T:
         """Run one transaction on the system volume, with the rights of this node."""
         ctx = replace(ctx, grants=None, identity="")
         nonce = entries.REPORTS_GC_CYCLE
@@ -114,7 +112,7 @@ class UserHistoryService:
                     except DfsError as e:
                         log.debug("a session on the system volume may stay open: %s", e)
 
-    async def _run_in_session(
+    async def _run_in_session[T](
         self, ctx: RequestContext, mode: str, nonce: bytes, op: Callable[[Txn], T]
     ) -> T:
         opening = OpenRequest(SYSTEM_VOLUME, mode=mode, nonce=nonce, name="history for a user")
@@ -153,7 +151,7 @@ class UserHistoryService:
                 raise Busy("the list of restore points has just changed: try again")
         return result
 
-    async def _fetching(self, view: View, step: Callable[[], T]) -> T:
+    async def _fetching[T](self, view: View, step: Callable[[], T]) -> T:
         while True:
             try:
                 return step()

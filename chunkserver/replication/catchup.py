@@ -267,7 +267,7 @@ class CatchUp(TransferWorker):
         try:
             try:
                 copy = await peers.fetch(chunk_id, [number])
-            except (NotFound, NoQuorum):  # corrupt or quarantined meanwhile: ask all servers
+            except NotFound, NoQuorum:  # corrupt or quarantined meanwhile: ask all servers
                 copy = await peers.fetch(chunk_id)
         except NotFound:
             return 0  # if it was deleted since it was listed, it is not in the next list

@@ -23,7 +23,8 @@ from dfs.errors import (
 )
 from dfs.rpc import calls
 from dfs.rpc.peers import peers_of
-from dfs.wire.method import Method, ReplyT, RequestT, by_name
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method, by_name
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import (
     ChunkGetRequest,
@@ -144,7 +145,7 @@ class ChunkPeers:
         """Note that a server answers again."""
         peers_of(self._env.rpc, self._env.clock).answered(CHUNK, number)
 
-    async def call(
+    async def call[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         number: int,
         method: Method[RequestT, ReplyT],

@@ -226,7 +226,7 @@ class Repair(TransferWorker):
         """
         try:
             return await self._fetch(chunk_id)
-        except (NotFound, NoQuorum):
+        except NotFound, NoQuorum:
             if not self._is_salvage_due(chunk_id):
                 raise
             merged = await self.salvager.merge(chunk_id)
@@ -269,7 +269,7 @@ class Repair(TransferWorker):
             reason, _, _ = self.queue[chunk_id]
             try:
                 moved = await store.quarantine_chunk(chunk_id, reason, unless_intact=True)
-            except (DiskFull, StoreFailed):
+            except DiskFull, StoreFailed:
                 self._note_failure(chunk_id, ())  # It must not delay the change that adds a disk.
                 if await self._share_unrepaired(chunk_id):
                     return True
@@ -284,7 +284,7 @@ class Repair(TransferWorker):
                 self.repaired += await store.put(
                     chunk_id, [copy.data], size, copy.plain, copy.stamp, copy=True
                 )
-            except (DiskFull, StoreFailed):
+            except DiskFull, StoreFailed:
                 if await self._share_unrepaired(chunk_id):
                     return True
                 raise

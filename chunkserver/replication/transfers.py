@@ -13,7 +13,6 @@ The rate counts the transfers that the server starts, including all fragments th
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 import trio
 
@@ -22,8 +21,6 @@ from dfs.base.throttle import BandwidthLimit, Tranquility
 from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import DfsError
-
-T = TypeVar("T")
 
 IN_FLIGHT = 8  # chunks per worker, which bounds its buffers at 32 MiB
 AUTO_RATE = 128 << 20  # bytes/s without a backlog, unless the operator has set a rate
@@ -35,7 +32,7 @@ RECHECK = 1.0  # seconds after which a waiting transfer notices a new rate
 BURST = 0.25  # seconds of unused rate that can be saved up
 
 
-async def for_each(
+async def for_each[T](
     items: Collection[T], handle: Callable[[T], Awaitable[object]], width: int = IN_FLIGHT
 ) -> None:
     """Handle the items, `width` at a time, and return when no call is in progress.

@@ -44,7 +44,7 @@ class ChunkEntry(NamedTuple):
     stamp: int  # GC epoch of the last put or touch; a time in ns before the first GC cycle
     touched: int  # number of the segment that holds the stamp: the PUT's own or a TOUCH's
 
-    def same_record(self, other: "ChunkEntry | None") -> bool:
+    def same_record(self, other: ChunkEntry | None) -> bool:
         """Whether both entries refer to the same PUT record, regardless of their stamps."""
         return other is not None and self[:2] == other[:2]
 

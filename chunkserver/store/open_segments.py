@@ -40,7 +40,7 @@ class RecentSegments:
         self.faults: dict[int, str] = {}  # segment -> why its file could not be reopened
         self.on_fault: FaultHandler = lambda _: None  # During recovery, the start fails.
 
-    def add(self, number: int, file: DiskFile, nonce: bytes, size: int) -> "OpenSegment":
+    def add(self, number: int, file: DiskFile, nonce: bytes, size: int) -> OpenSegment:
         """Own the file of the newest segment. The records of all others must be synced."""
         self.newest = number
         with OpenSegment(number, file, nonce, size, self) as segment:

@@ -139,7 +139,7 @@ class SegmentStore:
         on_put: Callable[[bytes], None] | None = None,
         on_unlink: Callable[[int], None] | None = None,
         on_progress: Callable[[str], None] = lambda _: None,
-    ) -> "SegmentStore":
+    ) -> SegmentStore:
         """Recover the store under the disk's `segments/`; an empty directory is an empty store.
 
         `on_put` receives the ID of each new chunk, and `on_unlink` the number of each removed

@@ -65,9 +65,9 @@ class _TextLoader(yaml.SafeLoader):
     def __init__(self, text: str) -> None:
         super().__init__(text)
         self._values = 0
-        self._sizes: dict[yaml.Node | None, int] = {}  # the values in each complete node
+        self._sizes: dict[yaml.Node, int] = {}  # the values in each complete node
 
-    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
         """See `yaml.composer.Composer`. An alias counts as all the values that it repeats."""
         before = self._values
         node = super().compose_node(parent, index)

@@ -24,7 +24,8 @@ from dfs.errors import (
 )
 from dfs.rpc import calls
 from dfs.rpc.hedging import all_answers
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import gc_rpc, node_rpc
 from dfs.wire.reports.gc_status import GcChunkStatus, GcCycleStatus
 
@@ -60,7 +61,7 @@ class ChunkExplanation(TypedDict):
     path: str  # "" if it is unknown
 
 
-async def _ask_all(
+async def _ask_all[RequestT: WireTuple, ReplyT: WireTuple](
     cluster: Cluster, method: Method[RequestT, ReplyT], request: RequestT
 ) -> dict[str, ReplyT | DfsError]:
     """Ask every metadata node; raises `NoQuorum` if none answers."""

@@ -98,7 +98,7 @@ class ManagedProcess:
         """The pid if the process runs, else None. An oversized file raises `ConfigError`."""
         try:
             pid = int(inputs.read_file(self.pid_file, inputs.PID_FILE))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pid = 0
         if pid > 0 and self._is(pid):
             return pid
@@ -112,7 +112,7 @@ class ManagedProcess:
         try:
             arguments = command_line(pid)
             state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return False
         wanted = [os.fsencode(part) for part in self.command]
         return state not in "ZX" and any(
@@ -149,7 +149,7 @@ class ClusterDir:
         self.log = self.path / "log"
 
     @classmethod
-    def of_file(cls, file: Path) -> "ClusterDir":
+    def of_file(cls, file: Path) -> ClusterDir:
         """The directory that a cluster file lies in."""
         return cls(file.parent)
 

@@ -15,7 +15,7 @@ class _SeenRecord(NamedTuple):
     values: tuple[bytes, ...]
     contexts: tuple[bytes, ...]
 
-    def merged(self, values: tuple[bytes, ...], context: bytes) -> "_SeenRecord":
+    def merged(self, values: tuple[bytes, ...], context: bytes) -> _SeenRecord:
         """Add a read that may lack recent writes. In case of doubt, a deletion wins."""
         # A tombstone is purged in the end, so no context proves that a value is newer than it.
         if not self.values or any(covers(seen, context) for seen in self.contexts):

@@ -154,7 +154,7 @@ async def _until_answered(ask: Callable[[float], Awaitable[None]], timeout: floa
     while True:
         try:
             await ask(max(PING_TIMEOUT, give_up - trio.current_time()))
-        except (Unreachable, DeadlineExceeded, Busy):
+        except Unreachable, DeadlineExceeded, Busy:
             if trio.current_time() >= give_up:
                 raise
             await trio.sleep(_RETRY_DELAY)

@@ -34,7 +34,7 @@ class AccessKey:
     created: int  # ns of wall time
 
     @classmethod
-    def generate(cls, user: str, credential: bytes, now: int) -> "AccessKey":
+    def generate(cls, user: str, credential: bytes, now: int) -> AccessKey:
         """Create a random key. It has the lengths of AWS keys, and needs no quoting anywhere."""
         key_id = "DFSK" + base64.b32encode(secrets.token_bytes(10)).decode()
         secret = base64.b32encode(secrets.token_bytes(25)).decode().lower()
@@ -45,7 +45,7 @@ class AccessKey:
         return pack((FORMAT, self.id, self.secret, self.user, self.credential, self.created))
 
     @classmethod
-    def decode(cls, data: bytes) -> "AccessKey":
+    def decode(cls, data: bytes) -> AccessKey:
         """Decode the value of the KV entry; raises `Corrupt`."""
         try:
             form, key_id, secret, user, credential, created, *_ = unpack(data)

@@ -51,7 +51,7 @@ class PeerIdentity(NamedTuple):
     name: str
 
     @classmethod
-    def of(cls, certificate: "ssl._PeerCertRetDictType | None") -> "PeerIdentity":
+    def of(cls, certificate: ssl._PeerCertRetDictType | None) -> PeerIdentity:
         """The identity in a verified certificate, or a stranger without one; raises `Forbidden`."""
         if not certificate:
             return cls(STRANGER, "")
@@ -78,7 +78,7 @@ class PeerIdentity(NamedTuple):
         """The ID of an operator credential in hex, as the map lists it; "" for other peers."""
         return (self.name or FIRST_OPERATOR.hex()) if self.kind == OPERATOR else ""
 
-    def is_replaced_by(self, new: "PeerIdentity") -> bool:
+    def is_replaced_by(self, new: PeerIdentity) -> bool:
         """Whether `new` is another credential of the operator, or of the same user."""
         if self.kind == new.kind == USER:
             return self != new and self.name.partition("/")[0] == new.name.partition("/")[0]
@@ -153,13 +153,13 @@ class Credential:
         vars(self).update(vars(newer))
 
     @classmethod
-    def of_environment(cls) -> "Credential | None":
+    def of_environment(cls) -> Credential | None:
         """The credential that `DFS_CREDENTIAL` names, if that variable is set."""
         path = variable(VARIABLE)
         return cls(Path(path)) if path else None
 
     @classmethod
-    def beside(cls, file: Path) -> "Credential | None":
+    def beside(cls, file: Path) -> Credential | None:
         """The credential from the environment, or else a readable one beside `file`."""
         path = file.parent / FILE
         if (given := cls.of_environment()) is not None:

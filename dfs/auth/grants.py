@@ -82,7 +82,7 @@ class Grants:
         return pack((*fields, *optional))
 
     @classmethod
-    def decode(cls, data: bytes) -> "Grants":
+    def decode(cls, data: bytes) -> Grants:
         """Decode the value of the KV entry; raises `Corrupt`."""
         try:
             form, credential, admin, until, volumes, keys, *optional = unpack(data)

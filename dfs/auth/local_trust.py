@@ -59,7 +59,7 @@ class LocalTrust:
     everybody: bool = False
 
     @classmethod
-    def of(cls, text: str) -> "LocalTrust":
+    def of(cls, text: str) -> LocalTrust:
         """Trust root, the current user, and those in `text`: `alice,1001,@group`, or `any`.
 
         Raises `ConfigError` for an unknown name.
@@ -82,12 +82,12 @@ class LocalTrust:
         return cls(frozenset(users), frozenset(groups), EVERYBODY in names)
 
     @classmethod
-    def of_environment(cls) -> "LocalTrust":
+    def of_environment(cls) -> LocalTrust:
         """As `of`, with the text of the variable `DFS_LOCAL_USERS`."""
         return cls.of(os.environ.get(VARIABLE, ""))
 
     @classmethod
-    def of_servers(cls, owner: int) -> "LocalTrust":
+    def of_servers(cls, owner: int) -> LocalTrust:
         """The trust of a client, which also accepts daemons run by the user `dfs` or by `owner`."""
         try:
             daemons = pwd.getpwnam(ACCOUNT).pw_uid
@@ -95,7 +95,7 @@ class LocalTrust:
             daemons = 0
         return cls.of_environment().also(daemons, owner)
 
-    def also(self, *users: int) -> "LocalTrust":
+    def also(self, *users: int) -> LocalTrust:
         """Return a copy that also trusts these users."""
         return replace(self, users=self.users.union(users))
 

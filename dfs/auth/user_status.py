@@ -1,11 +1,7 @@
 """The part of a daemon's status that a restricted user may see."""
 
-from typing import TypeVar
-
 from dfs.auth.grants import Grants
 from dfs.wire.reports.node_status import NodeSpace
-
-StatusT = TypeVar("StatusT", bound=NodeSpace)
 
 _USER_STATUS_FIELDS = frozenset(
     [
@@ -33,7 +29,7 @@ _USER_STATUS_FIELDS = frozenset(
 )
 
 
-def status_for(grants: Grants | None, status: StatusT) -> StatusT:
+def status_for[StatusT: NodeSpace](grants: Grants | None, status: StatusT) -> StatusT:
     """Filter a daemon's status: a user sees disk usage, but no errors or names of other clients.
 
     `grants` is None for an unrestricted caller.

@@ -33,7 +33,7 @@ class IdMap:
         )
 
     @classmethod
-    def parse(cls, texts: Sequence[str]) -> "IdMap":
+    def parse(cls, texts: Sequence[str]) -> IdMap:
         """Parse `FROM:TO[:COUNT]` strings; raises `ConfigError`."""
         return cls([_parse(text) for text in texts])
 

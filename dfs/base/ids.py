@@ -106,7 +106,7 @@ class Scheme(NamedTuple):
     m: int
 
     @classmethod
-    def parse(cls, text: str) -> "Scheme":
+    def parse(cls, text: str) -> Scheme:
         """Parse a scheme such as "4+2". Raises `ValueError`."""
         match = re.fullmatch(r"([0-9]{1,3})\+([0-9]{1,3})", text.strip())
         if match is None or not (scheme := cls(int(match[1]), int(match[2]))).valid:

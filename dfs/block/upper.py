@@ -88,7 +88,7 @@ def opened_upper(stack: BlockStack) -> Iterator[UpperFileSystem | None]:
             fcntl.flock(device, fcntl.LOCK_SH)
             try:
                 directory = os.open(target.point, os.O_RDONLY | os.O_DIRECTORY)
-            except (FileNotFoundError, NotADirectoryError):  # It is gone, or the mount of one file.
+            except FileNotFoundError, NotADirectoryError:  # It is gone, or the mount of one file.
                 continue
             try:
                 # After an unmount, the path leads to a file system of the host or another volume.

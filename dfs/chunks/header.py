@@ -117,7 +117,7 @@ class ChunkHeader:
         self.offsets = offsets
 
     @classmethod
-    def parse(cls, buf: Buffer) -> "ChunkHeader":
+    def parse(cls, buf: Buffer) -> ChunkHeader:
         """Parse the header at the start of `buf`; raises `Corrupt` when its form is wrong."""
         view = memoryview(buf)
         if len(view) < FIXED_SIZE:
@@ -375,7 +375,7 @@ class FragmentHeader(ChunkHeader):
         self.held = held = range(first, min(first + rows, count))
         self.offsets = [0, *accumulate([sizes[i] if i in held else 0 for i in range(count)])]
 
-    def sibling(self, index: int) -> "FragmentHeader":
+    def sibling(self, index: int) -> FragmentHeader:
         """The header of another fragment of the stripe."""
         return FragmentHeader(memoryview(with_index(self.encoded, index)), self.stored)
 

@@ -53,7 +53,7 @@ class ClusterRef:
     credential: Credential | None = field(default=None, compare=False, repr=False)
 
     @classmethod
-    def load(cls, path: str | Path) -> "ClusterRef":
+    def load(cls, path: str | Path) -> ClusterRef:
         """Read a `cluster.json`; raises `ConfigError` that says what is wrong with it."""
         path = Path(path)
         try:
@@ -221,7 +221,7 @@ async def _first_map(
 ) -> ClusterMap:
     try:
         loaded = await load_map(rpc, seeds, silence)
-    except (Unreachable, WrongCluster):
+    except Unreachable, WrongCluster:
         if known is None:
             raise
         return known

@@ -11,7 +11,6 @@ import re
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from random import SystemRandom
-from typing import TypeVar
 
 import trio
 
@@ -38,7 +37,6 @@ from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.grant_cache import UNKNOWN
 from dfs.wire.methods import node_rpc
 
-T = TypeVar("T")
 PING_TIMEOUT = 1.5  # seconds
 # COMPAT(0.2): its daemons name the two clusters only in the text of `WrongCluster`.
 _OTHER = re.compile(r"belongs to cluster (\w+), '[^']*' to (\w+)")
@@ -77,7 +75,7 @@ async def reached(file: str | Path, *, name: str = "dfs") -> AsyncIterator[Clust
 
 
 @contextlib.asynccontextmanager
-async def answered(
+async def answered[T](
     cluster: Cluster,
     what: str,
     volume_id: bytes,

@@ -8,14 +8,11 @@ import os
 import threading
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any, TypeVar, TypeVarTuple
+from typing import Any
 
 from dfs.base.buffers import byte_view
 from dfs.client.volume import ClosedFile, File, binary_mode
 from dfs.system.scheduling.trio_thread import TrioThread, in_background
-
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
 
 LINE_BLOCK = 64 << 10  # bytes that `readline` reads ahead
 
@@ -164,7 +161,7 @@ class VolumeIO(io.BufferedIOBase):
         if self._closed:
             raise ClosedFile(f"{self.name}: I/O operation on closed file", errno.EBADF)
 
-    def _run(self, fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
+    def _run[*Args, T](self, fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
         """Empty both buffers, then call `fn` in the background thread."""
 
         async def call() -> T:

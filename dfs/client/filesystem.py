@@ -17,7 +17,7 @@ import builtins
 import errno
 from collections.abc import Callable, Collection, Container
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, NamedTuple, TypedDict, Unpack
 
 import trio
 
@@ -54,8 +54,6 @@ from dfs.volume import items
 from dfs.volume.grants.locks import RangeLock
 from dfs.volume.items import DIR, LNK, REG
 from dfs.volume.view import Txn
-
-T = TypeVar("T")
 
 ROOT = Caller(0, 0)
 SPACE_RETRY_DELAY = 0.5  # seconds between the attempts of an unmount that waits for free space
@@ -615,7 +613,7 @@ class FileSystem:
         finally:
             removal.end()
 
-    async def publish(
+    async def publish[T](
         self, change: Callable[[Txn, Callable[[int], bool]], T], unnamed: int | None = None
     ) -> T:
         """Run several `Namespace` operations as one transaction, and return the result.
@@ -682,7 +680,7 @@ class FileSystem:
             handle = await self.open(attr.ino, readable=readable, writable=True, truncate=truncate)
             try:
                 return await self.getattr(attr.ino), handle
-            except (FsError, trio.Cancelled):
+            except FsError, trio.Cancelled:
                 await self.release(handle)
                 raise
         self.files.table.note_inode(file)
@@ -750,7 +748,7 @@ class FileSystem:
         if truncate:  # even an empty file, because its times change
             try:
                 await self.files.truncator.truncate(ino, 0)
-            except (FsError, trio.Cancelled):
+            except FsError, trio.Cancelled:
                 await self.release(handle)
                 raise
         return handle

@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache, partial
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -78,7 +78,6 @@ from dfs.volume.fsck.shape import ShapeCheck
 from dfs.volume.trees.node import Missing
 from dfs.volume.view import Txn
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 PIN_LEVEL = 2  # of the root of a tree that is worth a pin, which means some thousand files
@@ -417,7 +416,7 @@ class _FsckJob:
                 self.progress("repairs", done, len(effects))
 
 
-async def _inline(work: Callable[..., T], *args: object) -> T:
+async def _inline[T](work: Callable[..., T], *args: object) -> T:
     return work(*args)
 
 
@@ -623,7 +622,7 @@ class _ChunkAudit:
             ]
 
 
-def _batches(values: Iterable[T]) -> Iterator[list[T]]:
+def _batches[T](values: Iterable[T]) -> Iterator[list[T]]:
     left = iter(values)
     while batch := list(islice(left, BATCH)):
         yield batch

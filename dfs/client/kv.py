@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack
+from typing import Final, NamedTuple, TypedDict, Unpack
 
 import trio
 
@@ -56,7 +56,8 @@ from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.peers import peers_of
 from dfs.rpc.transport import REFUSED
 from dfs.system.forkguard import ForkGuard
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import kv_rpc
 from dfs.wire.methods.kv_rpc import (
     NO_OPTIONS,
@@ -69,8 +70,6 @@ from dfs.wire.methods.kv_rpc import (
     KvScanRequest,
 )
 
-T = TypeVar("T")
-_KvRequestT = TypeVar("_KvRequestT", KvGetRequest, KvPutRequest, KvScanRequest, KeyPrefixRequest)
 MAX_KEY = 1024  # bytes
 MAX_VALUE = 1 << 20
 BLIND = b""  # a context that has seen nothing
@@ -156,7 +155,7 @@ class Entry(NamedTuple):
 
 
 @dataclass(slots=True)
-class KvCall(Generic[RequestT, ReplyT]):
+class KvCall[RequestT: WireTuple, ReplyT: WireTuple]:
     """A request that is sent until it has a final answer."""
 
     method: Method[RequestT, ReplyT]
@@ -276,7 +275,7 @@ class KV:
 
         return await self._or_stale(scan)
 
-    async def _or_stale(self, read: Callable[["KV", Options], Awaitable[T]]) -> T:
+    async def _or_stale[T](self, read: Callable[[KV, Options], Awaitable[T]]) -> T:
         self._guard.check()
         share = QUORUM_SHARE * self._timeout
         try:
@@ -313,9 +312,7 @@ class KV:
         """
         return await self._write(key, None, context, {**NO_OPTIONS, **options})
 
-    async def scan(
-        self, prefix: bytes = b"", **options: Unpack[Options]
-    ) -> AsyncGenerator[Entry, None]:
+    async def scan(self, prefix: bytes = b"", **options: Unpack[Options]) -> AsyncGenerator[Entry]:
         """Yield the entries whose keys start with `prefix`, in hash order and not in key order.
 
         A key that exists during the whole scan is returned exactly once.
@@ -432,7 +429,10 @@ class KV:
         )
         return KvCall(kv_rpc.PUT, request, deadline)
 
-    async def _call(self, call: KvCall[_KvRequestT, ReplyT], key: bytes = b"") -> ReplyT:
+    async def _call[
+        KvRequestT: (KvGetRequest, KvPutRequest, KvScanRequest, KeyPrefixRequest),
+        ReplyT: WireTuple,
+    ](self, call: KvCall[KvRequestT, ReplyT], key: bytes = b"") -> ReplyT:
         """Try the nodes, the replicas of `key` first, until a final answer or the deadline."""
         clock = self._cluster.clock
         now = clock.monotonic()
@@ -507,9 +507,10 @@ class KV:
         """See `Keyspace.placed_by`. It only selects a coordinator, because nodes place the keys."""
         return key
 
-    def _needed_replica(
-        self, call: KvCall[_KvRequestT, ReplyT], partition: int, order: Sequence[int]
-    ) -> int | None:
+    def _needed_replica[
+        KvRequestT: (KvGetRequest, KvPutRequest, KvScanRequest, KeyPrefixRequest),
+        ReplyT: WireTuple,
+    ](self, call: KvCall[KvRequestT, ReplyT], partition: int, order: Sequence[int]) -> int | None:
         """The first replica in the client's zone, if the call has the level `local-quorum`.
 
         In a zone that is cut off, a node seems unresponsive after any call that needed other zones.
@@ -538,7 +539,10 @@ class KV:
         left = max(0.0, deadline - self._cluster.clock.monotonic())
         await trio.sleep(min(left, pause * self._cluster.random.uniform(0.5, 1.0)))
 
-    async def _send(self, node: int, call: KvCall[_KvRequestT, ReplyT], timeout: float) -> ReplyT:
+    async def _send[
+        KvRequestT: (KvGetRequest, KvPutRequest, KvScanRequest, KeyPrefixRequest),
+        ReplyT: WireTuple,
+    ](self, node: int, call: KvCall[KvRequestT, ReplyT], timeout: float) -> ReplyT:
         call.attempts += 1
         if isinstance(call.args, KvPutRequest) and call.attempts - call.unsent > 1:
             resent = call.args._replace(options={**call.args.options, "resent": True})
@@ -547,8 +551,11 @@ class KV:
                 return await self._attempt(node, call.method, resent, timeout)
         return await self._attempt(node, call.method, call.args, timeout)
 
-    async def _attempt(
-        self, node: int, method: Method[_KvRequestT, ReplyT], request: _KvRequestT, timeout: float
+    async def _attempt[
+        KvRequestT: (KvGetRequest, KvPutRequest, KvScanRequest, KeyPrefixRequest),
+        ReplyT: WireTuple,
+    ](
+        self, node: int, method: Method[KvRequestT, ReplyT], request: KvRequestT, timeout: float
     ) -> ReplyT:
         """Send a request once, with the client's zone if its level can depend on that."""
         if isinstance(request, KeyPrefixRequest) or not _may_be_local(request.options):
@@ -576,7 +583,7 @@ class KV:
         """The level of the keyspace that a request names."""
         return ""
 
-    async def _request(
+    async def _request[RequestT: WireTuple, ReplyT: WireTuple](
         self, node: int, method: Method[RequestT, ReplyT], request: RequestT, timeout: float
     ) -> ReplyT:
         cluster_map = self._cluster.get_map()

@@ -42,7 +42,7 @@ def covers(seen: bytes, context: bytes) -> bool:
     try:
         known, wanted = (dict(unpack(data[1:])) if data else {} for data in (seen, context))
         return all(time <= known.get(actor, 0) for actor, time in wanted.items())
-    except (RemoteProtocolError, TypeError, ValueError):
+    except RemoteProtocolError, TypeError, ValueError:
         return False
 
 

@@ -9,7 +9,6 @@ or for a name in a shared directory.
 import errno
 from collections.abc import Callable, Collection
 from contextvars import ContextVar, Token
-from typing import TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.posix import listing
@@ -23,7 +22,6 @@ from dfs.volume.items import entry_key
 from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import Txn
 
-T = TypeVar("T")
 UPCOMING = 2  # inode numbers that are acquired together with an absent name
 NAMED_LOOKS = 2  # flushes of single oplocks in one read, before it flushes their whole directories
 
@@ -32,7 +30,7 @@ class PathWalk:
     """A block whose lookups in one volume belong to one call, and so share their requests."""
 
     __slots__ = ("_token", "confirmed", "defers_directories", "passed")
-    _token: Token["PathWalk | None"]
+    _token: Token[PathWalk | None]
 
     def __init__(
         self, *confirmed: int, defers_directories: bool = False, passing: bool = False
@@ -57,7 +55,7 @@ class PathWalk:
 _walk: ContextVar[PathWalk | None] = ContextVar("walk", default=None)
 
 
-async def read_current(session: Session, op: Callable[[Txn], T]) -> T:
+async def read_current[T](session: Session, op: Callable[[Txn], T]) -> T:
     """Give this guarantee to any read-only operation that raises no errors of its own."""
 
     def tracked(txn: Txn) -> tuple[T, set[int], set[bytes]]:

@@ -24,12 +24,12 @@ class MountLocation(NamedTuple):
     path: bytes
 
     @classmethod
-    def in_session(cls, session: Session, path: bytes) -> "MountLocation | None":
+    def in_session(cls, session: Session, path: bytes) -> MountLocation | None:
         """Return the location of a path, or None if the session reads a restore point."""
         return None if isinstance(session, FixedSession) else cls(session.volume, path)
 
     @classmethod
-    def decode(cls, value: bytes) -> "MountLocation | None":
+    def decode(cls, value: bytes) -> MountLocation | None:
         """Parse the answer of a mount."""
         volume, slash, path = value.partition(b"/")
         return cls(bytes.fromhex(volume.decode()), slash + path) if value else None

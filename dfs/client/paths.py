@@ -129,7 +129,7 @@ async def exists(fs: FileSystem, path: bytes) -> bool:
     return True
 
 
-async def list_directory(fs: FileSystem, ino: int) -> AsyncGenerator[tuple[bytes, Attr], None]:
+async def list_directory(fs: FileSystem, ino: int) -> AsyncGenerator[tuple[bytes, Attr]]:
     """Entries of a directory in the order of their cookies."""
     handle = await fs.opendir(ino)
     cookie = 0
@@ -202,7 +202,7 @@ async def walk(
     on_error: OnError | None = None,
     *,
     max_depth: int | None = None,
-) -> AsyncGenerator[tuple[bytes, Attr], None]:
+) -> AsyncGenerator[tuple[bytes, Attr]]:
     """Yield everything at and below a path, with sorted names and parents first.
 
     If a directory cannot be listed, the walk calls `on_error` and continues, or raises without it.

@@ -4,17 +4,16 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Hashable
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 
-T = TypeVar("T")
-Opener = Callable[[], contextlib.AbstractAsyncContextManager[T]]
+type Opener[T] = Callable[[], contextlib.AbstractAsyncContextManager[T]]
 IDLE_TIMEOUT = 60.0  # seconds
 
 
 @dataclass(slots=True, eq=False)
-class _Entry(Generic[T]):
+class _Entry[T]:
     value: T | None = None
     failure: Exception | None = None
     users: set[trio.CancelScope] = field(default_factory=set)
@@ -24,7 +23,7 @@ class _Entry(Generic[T]):
     closed: trio.Event = field(default_factory=trio.Event)
 
 
-class IdlePool(Generic[T]):
+class IdlePool[T]:
     """Runs each resource in a task of its own, so that it outlives the request that opened it.
 
     A *retired* resource gets no new users, and closes when its last user has left. A resource

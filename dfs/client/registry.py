@@ -20,7 +20,7 @@ import contextlib
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import trio
 
@@ -63,7 +63,6 @@ from dfs.volume.redundancy import stored_params
 from dfs.volume.view import Txn
 from dfs.wire.methods import journal_rpc
 
-T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 CREATING, CREATED, DELETING = "creating", "created", "deleting"
 GENESIS_TIMEOUT = 15.0
@@ -168,7 +167,7 @@ class Registry:
             del self.found[next(iter(self.found))]
         return info
 
-    async def read(self, op: Callable[[Txn], T]) -> T:
+    async def read[T](self, op: Callable[[Txn], T]) -> T:
         """Run a read-only operation on the system volume, as it is now."""
         await self.session.refresh()
         return await self.session.read(op)

@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from itertools import chain, count
-from typing import TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.client import states
@@ -40,8 +39,6 @@ from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Tree = TypeVar("Tree")
 MAX_SNAPSHOTS = 10_000  # of a volume
 MAX_FREEZES = 3  # for one snapshot or clone
 _OLD = "a metadata daemon runs a version without snapshots: upgrade all metadata daemons"
@@ -306,14 +303,14 @@ async def dated_state(volumes: Registry, info: VolumeInfo) -> State:
     return State(now_is.seq, await date_now(volumes.cluster), now_is.root)
 
 
-async def list_now(
+async def list_now[T](
     volumes: Registry, info: VolumeInfo, write: Callable[[Txn, ForcedCheckpoint], T]
 ) -> T:
     """Run `write` to list the current state as a restore point, before GC can collect it."""
     return await list_found(volumes, partial(mark_now, volumes, info), write)
 
 
-async def list_found(
+async def list_found[Tree, T](
     volumes: Registry, find: Callable[[], Awaitable[Tree]], write: Callable[[Txn, Tree], T]
 ) -> T:
     """Run `write` to list the tree that `find` returns, within a single GC cycle.
@@ -330,7 +327,9 @@ async def list_found(
             return done[0]
 
 
-def _in_cycle(txn: Txn, since: int, tree: Tree, write: Callable[[Txn, Tree], T]) -> tuple[T] | None:
+def _in_cycle[Tree, T](
+    txn: Txn, since: int, tree: Tree, write: Callable[[Txn, Tree], T]
+) -> tuple[T] | None:
     """Run `write` unless a GC cycle has begun after entry `since` of the system volume."""
     txn.reads(items.ROUND_KEY)
     if txn.view.changed_since(since, (), (items.ROUND_KEY,)):

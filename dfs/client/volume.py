@@ -404,7 +404,7 @@ class Volume:
                 [os.fsdecode(name) async for name, _ in list_directory(self.fs, directory.ino)]
             )
 
-    async def scandir(self, path: Path = "/") -> AsyncGenerator[DirEntry, None]:
+    async def scandir(self, path: Path = "/") -> AsyncGenerator[DirEntry]:
         """Yield the entries of a directory with their attributes, in no particular order.
 
         The listing has everything that was committed before it began, and is read page by page.
@@ -417,7 +417,7 @@ class Volume:
                     name = os.fsdecode(encoded)
                     yield DirEntry(name, posixpath.join(prefix, name), attr)
 
-    async def walk(self, path: Path = "/") -> AsyncGenerator[tuple[str, Attr], None]:
+    async def walk(self, path: Path = "/") -> AsyncGenerator[tuple[str, Attr]]:
         """Yield (path, attributes) for `path` and everything below it, parents first."""
         with os_errors(path):
             place = os.fsencode(path)
@@ -433,7 +433,7 @@ class Volume:
         since: str | None = None,
         settle: float = 0.0,
         list_files: bool = False,
-    ) -> AsyncGenerator[WatchEvent, None]:
+    ) -> AsyncGenerator[WatchEvent]:
         """Yield the changes at and below `path` as they are committed, without end.
 
         The watch begins with the first iteration, and reports all changes after the event "ready".

@@ -25,7 +25,7 @@ class Availability:
     journals: Mapping[int, Collection[bytes]] = field(default_factory=dict)
     _unwritable: dict[int, int] = field(default_factory=dict, init=False, compare=False)
 
-    def without(self, gone: Iterable[DaemonKey]) -> "Availability":
+    def without(self, gone: Iterable[DaemonKey]) -> Availability:
         """The same cluster after these daemons have stopped."""
         return replace(self, working=self.working.difference(gone))
 

@@ -96,7 +96,7 @@ class Keyspace(NamedTuple):
         return (self.id + self.separator, *self[1:-1])
 
     @classmethod
-    def from_record(cls, record: KeyspaceRecord) -> "Keyspace":
+    def from_record(cls, record: KeyspaceRecord) -> Keyspace:
         """The reverse of `record`."""
         keyspace = cls(*record)
         return keyspace._replace(id=keyspace.id[:ID_SIZE], separator=keyspace.id[ID_SIZE:])
@@ -122,7 +122,7 @@ class Keyspace(NamedTuple):
         """The bytes whose hash selects a key's partition: its group, or else the whole key."""
         return self.group_of(key) or key
 
-    def changed(self, settings: Mapping[str, Any], now: int) -> "Keyspace":
+    def changed(self, settings: Mapping[str, Any], now: int) -> Keyspace:
         """A newer definition. The time makes it outrank an earlier change that few nodes got."""
         revisions = tuple(
             max(revision + 1, now) if name in settings else revision
@@ -130,7 +130,7 @@ class Keyspace(NamedTuple):
         )
         return self._replace(revisions=revisions, **settings)
 
-    def merge(self, other: "Keyspace") -> "Keyspace":
+    def merge(self, other: Keyspace) -> Keyspace:
         """The later state, and the newer value of each setting, of two definitions with one ID."""
         newest = {
             name: max((k.revisions[i], getattr(k, name)) for k in (self, other))
@@ -251,7 +251,7 @@ class KeyspaceCatalog:
         found = (keyspace for keyspace in self.by_id.values() if keyspace.overlaps(prefix))
         return sorted(found, key=lambda keyspace: keyspace.prefix)
 
-    def merge(self, other: "KeyspaceCatalog") -> "KeyspaceCatalog":
+    def merge(self, other: KeyspaceCatalog) -> KeyspaceCatalog:
         """The newest state of every keyspace in either catalog."""
         keyspaces = (*self.by_id.values(), *other.by_id.values())
         return KeyspaceCatalog(keyspaces, self.dropped | other.dropped)
@@ -270,7 +270,7 @@ class KeyspaceCatalog:
         return MAGIC + bytes([version]) + digest(body) + body
 
     @classmethod
-    def decode(cls, data: bytes) -> "KeyspaceCatalog":
+    def decode(cls, data: bytes) -> KeyspaceCatalog:
         """Raises `Corrupt` or `WrongVersion`."""
         start = len(MAGIC) + 1
         checksum = data[start : start + DIGEST_SIZE]

@@ -120,7 +120,7 @@ class ClusterMap(MapContent):
         params: ReplicationParams | None = None,
         voters: Sequence[int] | None = None,
         grow: bool = False,
-    ) -> "ClusterMap":
+    ) -> ClusterMap:
         """The first map (epoch 1) of a new cluster; raises `ConfigError` naming what is wrong.
 
         `params` default to three copies (fewer with fewer nodes), `voters` to at most seven
@@ -147,7 +147,7 @@ class ClusterMap(MapContent):
 
     def successor(
         self, nodes: Iterable[ClusterNode], *, voters: Sequence[int] | None = None
-    ) -> "ClusterMap":
+    ) -> ClusterMap:
         """The next map with other members and no transition; omitted nodes are banned.
 
         No data moves, so this is only for an empty cluster and for tests.
@@ -181,7 +181,7 @@ class ClusterMap(MapContent):
             stripes=_settled(stripes),
         )
 
-    def with_scheme(self, scheme: Scheme, *, force: bool = False) -> "ClusterMap":
+    def with_scheme(self, scheme: Scheme, *, force: bool = False) -> ClusterMap:
         """The next map, with a stripe table for a new scheme; raises `ConfigError` with the reason.
 
         The scheme has no data yet, so this needs no transition, and may happen during one. With
@@ -198,7 +198,7 @@ class ClusterMap(MapContent):
             self.check_scheme(scheme)
         return self.with_stripes((*self.stripes, first_table(self.chunkservers(), scheme)))
 
-    def without_scheme(self, scheme: Scheme) -> "ClusterMap":
+    def without_scheme(self, scheme: Scheme) -> ClusterMap:
         """The next map, without the table of an unused scheme; `ConfigError` in a transition."""
         self._require_stable()
         return self.with_stripes(table for table in self.stripes if table.scheme != scheme)
@@ -212,12 +212,12 @@ class ClusterMap(MapContent):
                 " scheme with fewer data fragments"
             )
 
-    def with_stripes(self, stripes: Iterable[StripeTable]) -> "ClusterMap":
+    def with_stripes(self, stripes: Iterable[StripeTable]) -> ClusterMap:
         """The next map, with these stripe tables and no other change."""
         ordered = tuple(sorted(stripes, key=lambda table: table.scheme))
         return replace(self, epoch=self.epoch + 1, prev_hash=self.digest, stripes=ordered)
 
-    def with_operators(self, ids: Iterable[bytes]) -> "ClusterMap":
+    def with_operators(self, ids: Iterable[bytes]) -> ClusterMap:
         """The next map, in which only the operator credentials with these 16-byte IDs are valid.
 
         The IDs are stored in `banned` under an unused node number, so that older releases can read
@@ -241,8 +241,8 @@ class ClusterMap(MapContent):
         out: tuple[Collection[int], Collection[int]] | None = None,
         bend: bool = True,
         params: ReplicationParams | None = None,
-        origin: "ClusterMap | None" = None,
-    ) -> "ClusterMap":
+        origin: ClusterMap | None = None,
+    ) -> ClusterMap:
         """The next map, which starts or redirects the transition to the placement for `nodes`.
 
         `nodes` are all future members. The nodes in `leaving` get weight 0, and the last step
@@ -290,7 +290,7 @@ class ClusterMap(MapContent):
         stripes: tuple[StripeTable, ...],
         *,
         params: ReplicationParams | None = None,
-    ) -> "ClusterMap":
+    ) -> ClusterMap:
         """The second half of `begin`, for a given placement. Voters repeat it to check a map."""
         metadata = move_metadata(self, tables[OF_METADATA])
         chunks = move_chunks(self, tables[OF_CHUNKS], stripes, leaving)
@@ -327,7 +327,7 @@ class ClusterMap(MapContent):
             )
 
     def _next_stripes(
-        self, members: Sequence[ClusterNode], rows: Table, origin: "ClusterMap | None" = None
+        self, members: Sequence[ClusterNode], rows: Table, origin: ClusterMap | None = None
     ) -> tuple[StripeTable, ...]:
         """The stripe tables for the servers of the next chunk table, `rows`."""
         servers = named_in(rows, members)
@@ -348,7 +348,7 @@ class ClusterMap(MapContent):
             tables.append(next_table(table, before, after, {x.number for x in out} - kept.keys()))
         return tuple(tables)
 
-    def advance(self) -> "ClusterMap":
+    def advance(self) -> ClusterMap:
         """The next map, with the metadata side one phase on: 1 -> 2 -> done.
 
         Whether that is safe is for `dfs.cluster.changes.joint_quorum` to say.  Raises `ConfigError`
@@ -363,13 +363,13 @@ class ClusterMap(MapContent):
             after = replace(transition, metadata=None)
         return self._onward(after, METADATA)
 
-    def finish_chunks(self) -> "ClusterMap":
+    def finish_chunks(self) -> ClusterMap:
         """The next map, with the chunk side done; raises `ConfigError` if it is not moving."""
         if self.transition is None or self.transition.chunk is None:
             raise ConfigError(f"no chunks are moving in epoch {self.epoch}: nothing to finish")
         return self._onward(replace(self.transition, chunk=None), CHUNK)
 
-    def shift_voters(self) -> "ClusterMap":
+    def shift_voters(self) -> ClusterMap:
         """The next map, with one voter added or removed and no other change.
 
         Departing nodes may be wiped once the transition ends, so only remaining voters may choose
@@ -391,7 +391,7 @@ class ClusterMap(MapContent):
             moved=[(), ()],
         )
 
-    def step(self, role: str) -> "ClusterMap":
+    def step(self, role: str) -> ClusterMap:
         """The next step of a role's side: `advance` or `finish_chunks`, or voters first."""
         if self.ends_with(role) and self.leaving_voters:
             return self.shift_voters()
@@ -433,7 +433,7 @@ class ClusterMap(MapContent):
             return t.chunk is None and t.metadata is not None and t.phase == 2
         return t.metadata is None and t.chunk is not None
 
-    def _onward(self, after: Transition, role: str) -> "ClusterMap":
+    def _onward(self, after: Transition, role: str) -> ClusterMap:
         """The next map, in which the side of `role` has taken the step that leads to `after`."""
         if self.ends_with(role) and self.leaving_voters:
             names = ", ".join(self.node(v).name for v in self.leaving_voters)
@@ -466,7 +466,7 @@ class ClusterMap(MapContent):
         params: ReplicationParams | None = None,
         stripes: tuple[StripeTable, ...] = (),
         marks: AmendmentMarks | None = None,
-    ) -> "ClusterMap":
+    ) -> ClusterMap:
         """The map of the next epoch; it removes and bans departing nodes if both roles are done.
 
         `moved` has, for each role, the partitions whose `last_change` becomes the new epoch.
@@ -534,7 +534,7 @@ class ClusterMap(MapContent):
         return self._encoded
 
     @classmethod
-    def decode(cls, data: bytes | bytearray | memoryview) -> "ClusterMap":
+    def decode(cls, data: bytes | bytearray | memoryview) -> ClusterMap:
         """Decode and validate; raises `Corrupt`, or `WrongVersion` for a newer format."""
         data = bytes(data)
         try:

@@ -321,7 +321,7 @@ def _validate_transition(m: MapContent) -> None:
         if old is not None:
             _validate_table(m, f"old {role} table", role, old)
             _require(
-                not all(map(same_replicas, old, new))
+                not all(map(same_replicas, old, new, strict=True))
                 or (role == CHUNK and any(table.old for table in m.stripes)),
                 f"the old {role} table is the same as the new",
             )

@@ -53,7 +53,7 @@ class ReplicationParams:
     pw: int = 2
 
     @classmethod
-    def for_nodes(cls, nodes: int) -> "ReplicationParams":
+    def for_nodes(cls, nodes: int) -> ReplicationParams:
         """The defaults for a cluster of `nodes`: three copies or as many as there are nodes."""
         n = min(3, nodes)
         return cls(n, n // 2 + 1, n // 2 + 1, n // 2 + 1)

@@ -33,7 +33,7 @@ class Reading(NamedTuple):
     doubted: int = 0  # for how long the two have differed
     reached: int = 0  # the highest value before the retention clock was set back
 
-    def advanced(self, wall: int) -> "Reading":
+    def advanced(self, wall: int) -> Reading:
         """Return the reading for the next GC cycle, at the wall-clock time `wall`."""
         step = min(max(wall - self.wall, 0), STEP)
         # The doubted jump has itself advanced the retention clock by one step.
@@ -44,7 +44,7 @@ class Reading(NamedTuple):
         doubted = 0 if jumped else self.doubted + step
         return Reading(self.retention + step, wall, doubted, self.reached)
 
-    def caught_up(self) -> "Reading":
+    def caught_up(self) -> Reading:
         """Return the reading that believes the wall clock."""
         return Reading(self.wall, self.wall, 0, max(self.reached, self.retention))
 

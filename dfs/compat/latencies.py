@@ -33,7 +33,7 @@ class Latencies:
         self.of(address).probe(rpc, address, every=every)
 
 
-_of_endpoints: "WeakKeyDictionary[Rpc, Latencies]" = WeakKeyDictionary()
+_of_endpoints: WeakKeyDictionary[Rpc, Latencies] = WeakKeyDictionary()
 
 
 def latencies_of(rpc: Rpc, clock: Clock) -> Latencies:

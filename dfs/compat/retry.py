@@ -6,7 +6,6 @@ Blog, 2015.
 
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import TypeVar
 
 import trio
 
@@ -14,7 +13,6 @@ from dfs.base.backoff import backoff
 from dfs.base.clock import Clock
 from dfs.errors import Busy, DeadlineExceeded, DfsError, Unreachable
 
-T = TypeVar("T")
 TRANSIENT: tuple[type[DfsError], ...] = (Unreachable, Busy, DeadlineExceeded)
 
 
@@ -23,7 +21,7 @@ def pause(attempt: int, random: Random, *, first: float = 0.02, longest: float =
     return random.uniform(0.0, backoff(attempt, first, longest))
 
 
-async def retry(
+async def retry[T](
     fn: Callable[[], Awaitable[T]],
     *,
     deadline: float,

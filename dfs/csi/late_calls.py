@@ -11,14 +11,12 @@ The transaction therefore also looks for writes of the name since the call has o
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dfs.client.registry import Registry
 from dfs.client.session.session import Session
 from dfs.csi.refusal import Refused
 from dfs.volume.view import Txn
-
-T = TypeVar("T")
 
 # Tells whether the caller of the current call has neither disconnected nor reached its deadline.
 CALLER_WAITS: ContextVar[Callable[[], bool]] = ContextVar("caller_waits", default=lambda: True)
@@ -54,7 +52,7 @@ class _GuardedSession:
     def __getattr__(self, name: str) -> object:
         return getattr(self._session, name)
 
-    async def transact(self, op: Callable[[Txn], T], **options: Any) -> T:
+    async def transact[T](self, op: Callable[[Txn], T], **options: Any) -> T:
         def checked(txn: Txn) -> T:
             check_not_late(txn, self._key, self._since)
             return op(txn)

@@ -8,8 +8,6 @@ The order is part of the protocol: fields are numbered from 1 and enum values fr
 An `int` is an int64, a `Sequence` a repeated field, and a `Literal` an enum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Literal, TypedDict
 

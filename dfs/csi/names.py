@@ -100,7 +100,7 @@ class VolumeId(NamedTuple):
     id: str = ""
 
     @classmethod
-    def parse(cls, text: str) -> "VolumeId":
+    def parse(cls, text: str) -> VolumeId:
         """Raises `VolumeNotFound` if the driver cannot have issued this ID."""
         found = _VOLUME.fullmatch(text)
         if found is None:
@@ -123,7 +123,7 @@ class SnapshotId(NamedTuple):
     volume: str
 
     @classmethod
-    def parse(cls, text: str) -> "SnapshotId | None":
+    def parse(cls, text: str) -> SnapshotId | None:
         """Returns None if the driver cannot have issued this ID."""
         found = _SNAPSHOT.fullmatch(text)
         return cls(found[1], found[2]) if found else None

@@ -13,7 +13,6 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -51,7 +50,6 @@ from dfs.volume.block import fs_type_of
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 ZONE = f"topology.{NAME}/zone"  # the key of a node's zone
 MOUNT_TIMEOUT = 30.0  # seconds; the session of a partitioned node blocks others for 15
 STATFS_TIMEOUT = 5.0  # seconds
@@ -491,7 +489,7 @@ def _name(request: messages.NodeUnstageVolumeRequest | messages.NodeUnpublishVol
         return ""
 
 
-async def _in_thread(work: Callable[[], T], seconds: float) -> T:
+async def _in_thread[T](work: Callable[[], T], seconds: float) -> T:
     """Run a system call that may hang in a thread; raises `DeadlineExceeded`."""
     with trio.move_on_after(seconds):
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=_threads)

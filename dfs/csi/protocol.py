@@ -6,7 +6,7 @@ Constructors take enum values by name.  Received messages have numbers, which `l
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 from google.protobuf import descriptor_pb2, timestamp_pb2, wrappers_pb2
 from google.protobuf.descriptor_pool import DescriptorPool
@@ -16,8 +16,6 @@ from google.protobuf.message_factory import GetMessageClassesForFiles
 from dfs.csi import messages
 from dfs.csi.messages import PACKAGE
 from dfs.csi.schema import SPEC_NAMES, Int32, OneOf, ReceivedAs
-
-T = TypeVar("T")
 
 _FILE = "dfs/csi.proto"
 _Field = descriptor_pb2.FieldDescriptorProto
@@ -129,7 +127,7 @@ def label(enum: str, number: int) -> str:
     return str(value.name) if value is not None else ""
 
 
-def text_fields(message: ReceivedAs[T]) -> T:
+def text_fields[T](message: ReceivedAs[T]) -> T:
     """Return the fields that were sent, of a message whose values are strings at every depth."""
     fields: T = MessageToDict(message, preserving_proto_field_name=True)
     return fields

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from dfs.base.idmap import LAST
 from dfs.base.sizes import is_number
@@ -20,7 +20,6 @@ from dfs.volume.parameters import PARAMETERS, parse_params
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 KINDS = ("", "dfs", "fuse.dfs")  # the values of fs_type for an ordinary volume
 # The mount for each access mode: (exclusive, read-only).
@@ -67,7 +66,7 @@ class VolumeAccess:
         return not self.read_only and "--read-only" not in program_arguments(self.options)
 
     @classmethod
-    def of(cls, capability: messages.VolumeCapability) -> "VolumeAccess":
+    def of(cls, capability: messages.VolumeCapability) -> VolumeAccess:
         """Parse a VolumeCapability."""
         access_type = capability.WhichOneof("access_type")
         if access_type is None:
@@ -162,7 +161,7 @@ class RequestedSize:
     @classmethod
     def of(
         cls, request: messages.CreateVolumeRequest | messages.ControllerExpandVolumeRequest
-    ) -> "RequestedSize":
+    ) -> RequestedSize:
         """Parse the optional capacity_range of a request."""
         given = request.capacity_range
         if given.required_bytes < 0 or given.limit_bytes < 0:
@@ -198,7 +197,7 @@ class RequestedLinks(NamedTuple):
     mirror: str = ""  # the cluster that gets a mirror
 
     @classmethod
-    def of(cls, given: Mapping[str, str]) -> "RequestedLinks":
+    def of(cls, given: Mapping[str, str]) -> RequestedLinks:
         """Parse the parameters of a class."""
         names = {name: given[name] for name in cls._fields if name in given}
         for name, text in names.items():
@@ -240,7 +239,7 @@ def claim(given: Mapping[str, str]) -> str:
 PAGE_PREFIX = "after:"  # distinguishes the driver's page tokens from arbitrary text
 
 
-def page(
+def page[T](
     items: list[tuple[str, T]], request: messages.ListVolumesRequest | messages.ListSnapshotsRequest
 ) -> tuple[list[T], str]:
     """Return the requested page of a sorted list of (key, value), and the next token."""

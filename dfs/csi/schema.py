@@ -2,15 +2,13 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Annotated, Generic, NamedTuple, TypedDict, TypeVar
-
-T = TypeVar("T")
+from typing import Annotated, NamedTuple, TypedDict
 
 Int32 = Annotated[int, "int32"]
 SPEC_NAMES: dict[type, str] = {}  # filled by `spec_name`
 
 
-def spec_name(name: str) -> Callable[[type[T]], type[T]]:
+def spec_name[T](name: str) -> Callable[[type[T]], type[T]]:
     """Give a message another name than that of its class. A nested one follows its outer one."""
 
     def record(message: type[T]) -> type[T]:
@@ -38,7 +36,7 @@ class ReceivedMessage(ABC):
         """Return the name of the field of a `OneOf` that was sent."""
 
 
-class ReceivedAs(ReceivedMessage, Generic[T]):
+class ReceivedAs[T](ReceivedMessage):
     """A part of a request that responses have too; `dfs.csi.protocol.text_fields` reads it."""
 
 

@@ -122,7 +122,7 @@ def _handle(
     try:
         fields = trio.from_thread.run(_call, method, request, context, trio_token=token)
         answer = CLASSES[f"{call}Response"](**fields)
-    except (trio.RunFinishedError, trio.Cancelled):
+    except trio.RunFinishedError, trio.Cancelled:
         refused = Refused("UNAVAILABLE", "the driver is stopping")
     except Exception as e:
         refused = as_refusal(e) or Refused("INTERNAL", f"internal error: {type(e).__name__}")

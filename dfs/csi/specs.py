@@ -63,7 +63,7 @@ class CsiVolumeSpec:
     cluster: str = ""  # see `CLUSTER`
 
     @classmethod
-    def of(cls, request: messages.CreateVolumeRequest) -> "CsiVolumeSpec":
+    def of(cls, request: messages.CreateVolumeRequest) -> CsiVolumeSpec:
         """Parse a request; raises `Refused`."""
         require_fields(request, "name", "volume_capabilities")
         block = block_rules.requested_type(request)
@@ -104,7 +104,7 @@ class CsiVolumeSpec:
             block,
         )
 
-    def with_default_policy(self, there: VolumeInfo | None) -> "CsiVolumeSpec":
+    def with_default_policy(self, there: VolumeInfo | None) -> CsiVolumeSpec:
         """Give a database its retention policy, unless the request names one.
 
         `there` is the result of an earlier attempt. That attempt decides, because an upgrade may

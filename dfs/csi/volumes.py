@@ -184,7 +184,7 @@ class VolumeController:
         else:
             try:
                 there = await self._fill(volumes, await self._contents(volumes, wanted, there))
-            except (AlreadyExists, NotFound, Refused):
+            except AlreadyExists, NotFound, Refused:
                 # After these errors, the caller assumes that no volume exists, and deletes none.
                 if (there := await _adopt(volumes, wanted)) is None:
                     raise

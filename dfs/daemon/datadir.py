@@ -47,7 +47,7 @@ class DirectoryMarker:
     format: int = field(default=FORMAT, compare=False)
 
     @classmethod
-    def of(cls, cluster_id: bytes, node: ClusterNode, role: str) -> "DirectoryMarker":
+    def of(cls, cluster_id: bytes, node: ClusterNode, role: str) -> DirectoryMarker:
         """The marker that `node` must find in its directory for `role`."""
         return cls(cluster_id.hex(), node.node_id.hex(), node.number, role)
 

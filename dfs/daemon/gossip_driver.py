@@ -8,7 +8,7 @@ on it, so no lock is needed.
 import logging
 from collections.abc import Callable
 from math import inf
-from typing import NamedTuple, TypeVarTuple
+from typing import NamedTuple
 
 import trio
 
@@ -32,7 +32,6 @@ ISOLATION_WARNING_AFTER = 30.0  # seconds without any answer after which that is
 BOOT_FILE = "boot"  # in the data directory
 _DONE: Answer[tuple[()]] = ((), b"")
 
-ArgsT = TypeVarTuple("ArgsT")
 OnStatus = Callable[[MemberSnapshot, str, str], None]
 OnEpoch = Callable[[str, int, bytes], None]
 
@@ -222,7 +221,7 @@ class GossipDriver:
                 log.error("%s", effect.reason)
                 self._duplicate = effect.reason
 
-    def _call(self, fn: Callable[[*ArgsT], None], *args: *ArgsT) -> None:
+    def _call[*ArgsT](self, fn: Callable[[*ArgsT], None], *args: *ArgsT) -> None:
         try:
             fn(*args)
         except Exception:  # one bad subscriber must not end the membership of the whole daemon

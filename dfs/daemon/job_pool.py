@@ -83,13 +83,13 @@ class WorkerProcesses:
             return JobUrgency.DUE
         return JobUrgency.DEFERRED if are_jobs_deferred() else JobUrgency.ORDINARY
 
-    def _start(self) -> "_Child":
+    def _start(self) -> _Child:
         child = _Child(self._urgency)
         self._all.add(child)
         self._started += 1
         return child
 
-    async def _discard(self, child: "_Child") -> int:
+    async def _discard(self, child: _Child) -> int:
         self._all.discard(child)
         return await child.end()
 
@@ -110,7 +110,7 @@ class WorkerProcesses:
         for child in children:
             await self._discard(child)
 
-    async def __aenter__(self) -> "WorkerProcesses":
+    async def __aenter__(self) -> WorkerProcesses:
         return self
 
     async def __aexit__(self, *_exc: object) -> None:
@@ -183,7 +183,7 @@ class _Child:
         """Bytes of memory that it has; 0 when it is dead."""
         try:
             pages = Path(f"/proc/{self._process.pid}/statm").read_text().split()[1]
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return 0
         return int(pages) * os.sysconf("SC_PAGE_SIZE")
 

@@ -28,7 +28,7 @@ class LoadSample(NamedTuple):
     fsync_p99: float
 
     @classmethod
-    def of(cls, time: float, loads: Sequence[DaemonLoad]) -> "LoadSample":
+    def of(cls, time: float, loads: Sequence[DaemonLoad]) -> LoadSample:
         """Add the rates of all daemons, and take the latencies of the slowest."""
 
         def p99(name: str) -> float:

@@ -89,7 +89,7 @@ class BrowsedVolume:
     @classmethod
     async def find(
         cls, cluster: Cluster, user: DashboardUser, name: str, at: str, *, history: bool = False
-    ) -> "BrowsedVolume":
+    ) -> BrowsedVolume:
         """Look up a volume, and the restore point `at` unless it is "". Raises `DfsError`.
 
         With `history` or `at`, the user needs the right to read the restore points.

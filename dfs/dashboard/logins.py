@@ -19,7 +19,8 @@ from dfs.errors import DfsError, Forbidden, NotFound, UnknownMethod, Unreachable
 from dfs.rpc import calls
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.hedging import first_answer
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import auth_rpc
 
 LIFETIME = 12 * HOUR  # of a login
@@ -67,7 +68,7 @@ async def request_ticket(cluster: Cluster) -> bytes:
         ) from e
 
 
-async def _ask_any_node(
+async def _ask_any_node[RequestT: WireTuple, ReplyT: WireTuple](
     cluster: Cluster, method: Method[RequestT, ReplyT], request: RequestT
 ) -> ReplyT:
     """The result of the first metadata node that succeeds."""

@@ -48,7 +48,7 @@ class DashboardSettings:
     public_url: str = ""  # "" if browsers connect to `host` and `port`
     tls: ssl.SSLContext | None = None
     metrics_token: str = field(default="", repr=False)  # "" switches /metrics and /sd off
-    token_file: "TokenFile | None" = None
+    token_file: TokenFile | None = None
 
     @classmethod
     def from_options(
@@ -60,7 +60,7 @@ class DashboardSettings:
         token_file: Path | None = None,
         *,
         behind_proxy: bool = False,
-    ) -> "DashboardSettings":
+    ) -> DashboardSettings:
         """Validate the options and read their files. Raises `ConfigError` or `OSError`."""
         host, port = listen_address(listen)
         url = url and parse_origin(url)

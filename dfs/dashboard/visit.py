@@ -5,7 +5,7 @@ import logging
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 from urllib.parse import parse_qsl
 
 from starlette.requests import Request
@@ -26,10 +26,8 @@ audit.setLevel(logging.INFO)  # at every level of DFS_LOG
 
 PAGE_SIZE = 50  # rows
 
-RowT = TypeVar("RowT")
 
-
-class TablePage(NamedTuple, Generic[RowT]):
+class TablePage[RowT](NamedTuple):
     """One page of a long table."""
 
     rows: Sequence[RowT]
@@ -77,7 +75,7 @@ class PageVisit:
             raise InvalidArgument(f"the parameter `{name}` must be one of {', '.join(choices)}")
         return chosen
 
-    def paginate(self, rows: Sequence[RowT]) -> TablePage[RowT]:
+    def paginate[RowT](self, rows: Sequence[RowT]) -> TablePage[RowT]:
         """The requested page of `rows`, or the last one if the table has become shorter."""
         pages = max(1, -(-len(rows) // PAGE_SIZE))
         number = min(self.number("page") or 1, pages)

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import perf_counter
-from typing import NoReturn, TypeVar, TypeVarTuple
+from typing import NoReturn
 
 import trio
 
@@ -29,8 +29,6 @@ from dfs.system.scheduling.run_delay import RunDelay
 from dfs.system.scheduling.threads import ThreadPool
 
 _FS_IOC_GETVERSION = 0x80087601  # linux/fs.h
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 IOV_MAX = 1024  # buffers per pwritev, a limit of the kernel
 KEEP_SIZE, PUNCH_HOLE = 1, 2  # <linux/falloc.h>
 _UNTRIED, _NONE = -2, -1  # in `RealFile._direct`: not opened yet, and not available
@@ -446,7 +444,7 @@ class RealDisk:
         """See `Disk.path`."""
         return f"{self._root}/{name}" if name else self._root
 
-    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run[*Ts, T](self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         """See `Disk.run`."""
         return await self._pool.run(fn, *args)
 

@@ -90,7 +90,7 @@ class Reserve:
             while (left := self._bytes - (size := file.size())) > 0:
                 file.append([_piece(size // PIECE)[:left]])
             file.fdatasync()
-        except (DiskFull, StoreFailed):  # some media report a full disk only on sync
+        except DiskFull, StoreFailed:  # some media report a full disk only on sync
             if before:
                 file.truncate(min(before, file.size()))
             else:

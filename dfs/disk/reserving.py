@@ -9,7 +9,6 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 import trio
 
@@ -22,8 +21,6 @@ from dfs.system.scheduling.beat import round_to_beat
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-P = ParamSpec("P")
 SECTOR = 512  # bytes that a device writes atomically
 LARGEST_WRITE = 1 / 8  # of the reserve
 KEPT_FOR_STARTS = 1 / 4  # of the reserve
@@ -60,7 +57,7 @@ class ReservingDisk(RealDisk):
         except DfsError as e:
             log.warning("cannot reserve space for work on a full disk: %s", e)
 
-    def with_reserve(
+    def with_reserve[**P, T](
         self, size: int, write: Callable[P, T], *args: P.args, **options: P.kwargs
     ) -> T:
         """Call `write`, which adds `size` bytes, and free reserved space until it succeeds."""

@@ -1,13 +1,12 @@
 """Small state files in a data directory; each is a codec tuple (format, value), replaced whole."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from dfs.base.codec import pack, unpack
 from dfs.env import Disk
 from dfs.errors import Corrupt, RemoteProtocolError
 
-T = TypeVar("T")
 FORMAT = 1
 
 
@@ -16,7 +15,7 @@ def write_state(disk: Disk, name: str, value: object) -> None:
     disk.write_atomic(name, pack((FORMAT, value)))
 
 
-def read_state(disk: Disk, name: str, parse: Callable[[Any], T]) -> T | None:
+def read_state[T](disk: Disk, name: str, parse: Callable[[Any], T]) -> T | None:
     """`parse` of the file's value, or None if there is no such file; raises `Corrupt`."""
     if not disk.exists(name):
         return None

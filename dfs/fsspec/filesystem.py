@@ -27,7 +27,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, 
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Literal, Required, TypedDict, TypeVar, overload
+from typing import Any, BinaryIO, Literal, Required, TypedDict, overload
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
@@ -65,7 +65,6 @@ from dfs.system.scheduling.trio_thread import RelayedCalls
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 OnePath = str | os.PathLike[str]
 Paths = OnePath | Sequence[OnePath]
 
@@ -171,7 +170,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             raise FsError("an earlier state is read-only: omit the option `at`", errno.EROFS)
         return self._choice._replace(volume=volume, mode="rw" if write else "ro")
 
-    def _call(
+    def _call[T](
         self,
         fn: Callable[..., Awaitable[T]],
         *paths: str,

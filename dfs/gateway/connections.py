@@ -8,7 +8,6 @@ import abc
 import logging
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 import h11
 import trio
@@ -22,11 +21,10 @@ log = logging.getLogger(__name__)
 HEALTH_PATH = b"/-/healthz"  # no bucket is named "-"
 MAX_WAITING = 1024  # connections; a further one closes the one that has waited longest
 
-C = TypeVar("C", bound=HttpConnection)
-RequestHandler = Callable[[C, h11.Request], Awaitable[None]]
+type RequestHandler[C: HttpConnection] = Callable[[C, h11.Request], Awaitable[None]]
 
 
-class GatewayConnections(abc.ABC, Generic[C]):
+class GatewayConnections[C: HttpConnection](abc.ABC):
     """Serves connections within the limits. A subclass gives refusals its protocol's form."""
 
     def __init__(

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from dfs.base.histogram import LatencyHistogram
 from dfs.daemon.metrics import MetricFamily, MetricsPage, measure_build
-from dfs.gateway.connections import C, GatewayConnections
+from dfs.gateway.connections import GatewayConnections
 from dfs.gateway.workers import WorkerGroup
 from dfs.system.network.http_connection import HttpConnection
 
@@ -13,7 +13,7 @@ from dfs.system.network.http_connection import HttpConnection
 class RequestMetrics:
     """The requests and connections of one process. The metrics' names begin with `prefix`."""
 
-    def __init__(self, prefix: str, connections: GatewayConnections[C]) -> None:
+    def __init__[C: HttpConnection](self, prefix: str, connections: GatewayConnections[C]) -> None:
         self._prefix = prefix
         self._connections = connections
         self._requests = Counter[tuple[str, int]]()

@@ -14,13 +14,14 @@ from dfs.client.opening import granted_volumes
 from dfs.daemon.listening import listen
 from dfs.daemon.metrics import MetricsPage, MetricsServer
 from dfs.errors import Forbidden
-from dfs.gateway.connections import C, GatewayConnections, RequestHandler
+from dfs.gateway.connections import GatewayConnections, RequestHandler
 from dfs.gateway.metrics import SummedMetrics
 from dfs.gateway.settings import ListenSettings
 from dfs.gateway.workers import WorkerGroup
 from dfs.system import systemd
 from dfs.system.file_limit import raise_file_limit
 from dfs.system.memory import allocator, python_gc
+from dfs.system.network.http_connection import HttpConnection
 from dfs.system.shutdown_phase import ShutdownPhase, current_phase
 
 log = logging.getLogger(__name__)
@@ -46,7 +47,7 @@ async def operator_access(title: str, file: Path, client_name: str) -> AsyncIter
 
 
 @contextlib.asynccontextmanager
-async def accepting_requests(
+async def accepting_requests[C: HttpConnection](
     title: str,
     settings: ListenSettings,
     connections: GatewayConnections[C],

@@ -13,7 +13,7 @@ in which a crowded line delivers parts of replies does not count.
 import contextlib
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -25,7 +25,8 @@ from dfs.rpc import calls
 from dfs.rpc.client import was_interrupted
 from dfs.rpc.flow.slow_requests import slow_requests_of
 from dfs.rpc.peers import peers_of
-from dfs.wire.method import Method, ReplyT, RequestT, by_name
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method, by_name
 
 MIN_REQUEST, MAX_REQUEST = 128 << 10, 1 << 20  # bytes that one request asks for
 MAX_IN_FLIGHT = 32 << 20  # bytes
@@ -77,7 +78,7 @@ class LineWindow:
             self.size = min(self.size + size, MAX_IN_FLIGHT)
 
 
-class LineRequest(NamedTuple, Generic[RequestT, ReplyT]):
+class LineRequest[RequestT: WireTuple, ReplyT: WireTuple](NamedTuple):
     """The arguments of a request, the expected bytes of its reply, and the reply's consumer."""
 
     args: RequestT
@@ -95,7 +96,7 @@ class PeerLine:
         self._running: dict[trio.CancelScope, str] = {}  # the address of each request, oldest first
         self._servers = peers_of(peer.rpc, peer.clock)
 
-    async def transfer(
+    async def transfer[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         address: str,
         method: Method[RequestT, ReplyT],
@@ -112,7 +113,7 @@ class PeerLine:
         window = self.window
         errors: list[DfsError] = []
 
-        async def call(request: "LineRequest[RequestT, ReplyT]") -> None:
+        async def call(request: LineRequest[RequestT, ReplyT]) -> None:
             try:
                 request.take(*await self._call(address, method, request.args))
             except DfsError as e:
@@ -131,7 +132,7 @@ class PeerLine:
         if errors:
             raise errors[0]
 
-    async def _call(
+    async def _call[RequestT: WireTuple, ReplyT: WireTuple](
         self, address: str, method: Method[RequestT, ReplyT], args: RequestT
     ) -> tuple[ReplyT, Buffer]:
         role, node = self._server_at(address)

@@ -3,7 +3,6 @@
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence, Set
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -26,7 +25,6 @@ from dfs.wire.methods import blob_rpc, chunk_rpc
 from dfs.wire.methods.blob_rpc import BlobGetReply, BlobsRequest
 from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest
 
-T = TypeVar("T")
 NODES_PER_REQUEST = MIN_REQUEST // TARGET
 HEADER = 4 << 10  # bytes that the header of a chunk takes of the line's window
 
@@ -113,7 +111,7 @@ class _PiecewiseReader(ChunkReader):
         self._line = line
         self._reports_losses = reports_losses
 
-    async def fetch(
+    async def fetch[T](
         self,
         chunk_id: bytes,
         first: int,
@@ -149,7 +147,7 @@ class _PiecewiseReader(ChunkReader):
         def take(block: int, _reply: ChunkGetReply, data: Buffer) -> None:
             pieces[block] = data
 
-        def requests(end: int) -> "Iterator[LineRequest[ChunkGetRequest, ChunkGetReply]]":
+        def requests(end: int) -> Iterator[LineRequest[ChunkGetRequest, ChunkGetReply]]:
             nonlocal next_block
             while (block := next_block) < end:
                 count = min(line.window.request_size // BLOCK, end - block)

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -57,7 +57,6 @@ from dfs.wire.geo_report import FROM_PEER, MIRROR, OPPOSITE, PEER_PAUSED, SITE, 
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 CYCLE = 1.5  # seconds between cycles, unless an offer has been fetched
 POLL, POLL_PAUSED, POLL_FETCHING = 0.5, 3.0, 2.0  # seconds between requests for a peer's offer
 RETRY, RETRY_REFUSED = 2.0, 15.0  # seconds after a failure of a link
@@ -297,7 +296,7 @@ class VolumeReplicator:
                 fetch_awaited = partial(role.fetch_awaited, offer, storage._replace(chunks=prober))
                 try:
                     await self._take_in(role, offer, source, fetcher, reports)
-                except (DiskFull, NotFound, Busy):  # Earlier offers must not wait for this one.
+                except DiskFull, NotFound, Busy:  # Earlier offers must not wait for this one.
                     await self._keeping_contact(
                         name, reports, partial(fetch_awaited, is_merged=False)
                     )
@@ -328,7 +327,7 @@ class VolumeReplicator:
                 {}, {fetcher.name: EMPTY}
             )  # Another peer has brought the rest.
 
-    async def _keeping_contact(
+    async def _keeping_contact[T](
         self, name: str, reports: ReportReader, fetch: Callable[[], Awaitable[T]]
     ) -> T:
         """Run a fetch, which can take hours, and keep learning the peer's progress meanwhile."""

@@ -57,7 +57,7 @@ class ReportReader:
             late = self._cluster.clock.monotonic() >= give_up
             try:
                 report = await self.read()
-            except (Busy, Unreachable):
+            except Busy, Unreachable:
                 if late:
                     raise
             else:

@@ -4,7 +4,6 @@ import logging
 from collections.abc import Callable, Collection, Sequence, Set
 from functools import cached_property, partial
 from math import inf
-from typing import TypeVar
 
 import trio
 
@@ -46,7 +45,6 @@ from dfs.wire.geo_report import SESSION_NAME, GeoReport
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
 FLUSH_TIMEOUT = 20.0  # seconds; the leader has closed an unresponsive session by then
 _WAY_OUT = "add capacity or delete data there, or delete files at another site"
@@ -331,7 +329,7 @@ class _SessionVolume:
         self._used_at = trio.current_time()
         return session
 
-    async def transact(self, op: Callable[[Txn, EditContext], T]) -> T:
+    async def transact[T](self, op: Callable[[Txn, EditContext], T]) -> T:
         session = await self._open()
 
         def may_be_open(txn: Txn) -> bool:
@@ -344,7 +342,7 @@ class _SessionVolume:
         )
         return await self._session.transact(lambda txn: op(txn, ctx), give_up)
 
-    async def overwrite(self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
+    async def overwrite[T](self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
         session = await self._open()
 
         def admitted(txn: Txn, ctx: EditContext) -> T:

@@ -8,7 +8,6 @@ row and a change of the settings removes it, which fences the previous worker.
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import count
-from typing import TypeVar
 
 import trio
 
@@ -29,7 +28,6 @@ from dfs.volume.trees.treeedit import Nodes
 from dfs.volume.view import Txn
 from dfs.wire.geo_report import SESSION_NAME
 
-T = TypeVar("T")
 WORKER = ".worker"
 MARKED = ".marked"  # the volume's newest checkpoint
 INCOMING = ".from-"  # followed by the name of a peer
@@ -90,7 +88,7 @@ class FreshChunks:
         """
         try:
             encoded = await self._client.read_encoded(stripe_id)
-        except (NotFound, NoQuorum):
+        except NotFound, NoQuorum:
             return False
         await self.put(PreparedChunk(stripe_id, (encoded,), ()))
         return True
@@ -122,7 +120,7 @@ class ClusterTrees(TreeStore):
         self._saving = trio.Lock()
         self._certain = True  # whether `rows` equals what is stored
 
-    async def run(self, read: Callable[[], T], unsaved: Nodes | None = None) -> T:
+    async def run[T](self, read: Callable[[], T], unsaved: Nodes | None = None) -> T:
         """See `TreeReader.run`. A long merge of cached nodes must let other tasks run."""
         if next(self._reads) % READS_PER_YIELD == 0:
             await trio.lowlevel.checkpoint()

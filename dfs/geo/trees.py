@@ -10,7 +10,6 @@ from bisect import bisect_left, insort
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import Generic, TypeVar
 
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.overlay import Item
@@ -22,8 +21,6 @@ from dfs.volume.trees.tree import Difference
 from dfs.volume.trees.treeedit import Nodes
 from dfs.volume.view import Txn, View
 
-T = TypeVar("T")
-Row = TypeVar("Row", Item, Difference)
 Load = Callable[[Sequence[bytes]], Awaitable[Mapping[bytes, bytes]]]
 
 DOUBTED = "-before-recovery"  # ends the names of trees that a forced recovery may have outdated
@@ -38,7 +35,7 @@ def prefix_end(prefix: bytes) -> bytes:
     return stem[:-1] + bytes((stem[-1] + 1,))
 
 
-class PagedRows(Generic[Row]):
+class PagedRows[Row: (Item, Difference)]:
     """Iterates over rows in key order. The tree may be edited between two rows."""
 
     def __init__(self, read_page: Callable[[bytes], Awaitable[list[Row]]], after: bytes) -> None:
@@ -47,7 +44,7 @@ class PagedRows(Generic[Row]):
         self._after: bytes | None = after  # None once the last page has been read
         self._rows: list[Row] = []  # the rest of the page, in reverse order
 
-    def __aiter__(self) -> "PagedRows[Row]":
+    def __aiter__(self) -> PagedRows[Row]:
         return self
 
     async def __anext__(self) -> Row:
@@ -76,7 +73,7 @@ class TreeReader:
         self.nodes = nodes
         self.salt = salt
 
-    async def run(self, read: Callable[[], T], unsaved: Nodes | None = None) -> T:
+    async def run[T](self, read: Callable[[], T], unsaved: Nodes | None = None) -> T:
         """Call `read` until no node is missing. `unsaved` are nodes that no cluster has yet."""
         while True:
             try:
@@ -85,7 +82,7 @@ class TreeReader:
                 own = {name: unsaved[name] for name in e.hashes if unsaved and name in unsaved}
                 self.nodes.add(own or await self.load(e.hashes))
 
-    def open(self, root: bytes) -> "TreeDraft":
+    def open(self, root: bytes) -> TreeDraft:
         """The tree with this root, for reading."""
         return TreeDraft(self, root)
 
@@ -94,7 +91,7 @@ class TreeReader:
         return _ReadingTxn(View(self.nodes, root, 0, self.salt))
 
     def differences(
-        self, old: bytes, new: bytes, after: bytes = b"", source: "TreeReader | None" = None
+        self, old: bytes, new: bytes, after: bytes = b"", source: TreeReader | None = None
     ) -> PagedRows[Difference]:
         """The items that differ between two trees. `source` reads a remote `new`."""
         other = source or self
@@ -133,7 +130,7 @@ class TreeStore(TreeReader, ABC):
         """The root with this name, or that of the empty tree."""
         return self.roots.get(name, tree.EMPTY)
 
-    def edit(self, name: str, base: str = "") -> "TreeDraft":
+    def edit(self, name: str, base: str = "") -> TreeDraft:
         """Begin to change a named tree, or to derive it from `base`; `commit` completes that."""
 
         async def spill(root: bytes, nodes: Nodes) -> None:
@@ -141,7 +138,7 @@ class TreeStore(TreeReader, ABC):
 
         return TreeDraft(self, self.root(base or name), spill)
 
-    async def commit(self, drafts: Mapping[str, "TreeDraft"], roots: Mapping[str, bytes]) -> None:
+    async def commit(self, drafts: Mapping[str, TreeDraft], roots: Mapping[str, bytes]) -> None:
         """Save the drafts from `edit` and further roots, atomically."""
         changed = dict(roots)
         nodes = {}

@@ -1,7 +1,6 @@
 """The worker's session on a volume, which is open only while the worker needs it."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
@@ -18,8 +17,6 @@ from dfs.volume.view import Txn
 from dfs.wire.geo_report import SESSION_NAME
 from dfs.wire.methods import session_rpc
 from dfs.wire.methods.session_rpc import FlushRequest
-
-T = TypeVar("T")
 
 
 async def close_dead_sessions(cluster: Cluster, volume: bytes) -> None:
@@ -70,7 +67,7 @@ class WorkerSession:
             self._closing.set()
             await self._closed.wait()
 
-    async def transact(
+    async def transact[T](
         self, op: Callable[[Txn], T], turn: Callable[[], Awaitable[None]] | None = None
     ) -> T:
         """Commit changes that reference new chunks or those of named trees; see `Session.transact`.

@@ -24,7 +24,7 @@ Sources: Das, Gupta, Motivala, "SWIM" (2002); Dadgar, Phillips, Currey, "Lifegua
 """
 
 from functools import lru_cache
-from typing import Any, NamedTuple, TypeGuard, TypeVar
+from typing import Any, NamedTuple, TypeGuard
 
 from dfs.base import codec
 from dfs.base.ids import NODE_BITS
@@ -72,9 +72,6 @@ class Vitals(NamedTuple):
     load: float  # any unit that all members share
 
 
-UpdateT = TypeVar("UpdateT", MemberBelief, Vitals)
-
-
 def member_key(number: int, role: str) -> int:
     """The identity of a daemon as one integer: node number and role."""
     return number * 2 + (role == CHUNK)
@@ -104,7 +101,7 @@ def _natural(value: object, limit: int = 1 << 63) -> TypeGuard[int]:
     return type(value) is int and 0 <= value < limit
 
 
-def _decode(raw: bytes, kind: type[UpdateT], what: str) -> UpdateT:
+def _decode[UpdateT: (MemberBelief, Vitals)](raw: bytes, kind: type[UpdateT], what: str) -> UpdateT:
     value = codec.unpack(raw)
     if type(value) is not tuple or len(value) != len(kind._fields):
         raise RemoteProtocolError(f"{what} of another form: {value!r:.200}")

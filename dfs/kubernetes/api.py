@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse, HTTPSConnection
 from pathlib import Path
-from typing import Any, Generic, Literal, Protocol, overload
+from typing import Any, Literal, Protocol, overload
 from urllib.parse import urlencode
 
 from dfs.errors import Busy, ConfigError, Unreachable
@@ -26,7 +26,6 @@ from dfs.kubernetes.resources import (
     NodeResource,
     PodResource,
     ResourceChange,
-    ResourceT,
     StatefulSetResource,
 )
 
@@ -37,12 +36,12 @@ MAX_RETRY_AFTER = 300  # seconds
 PAGE = 100  # objects in one reply
 
 
-class ApiPath(str, Generic[ResourceT]):
+class ApiPath[ResourceT: KubernetesObject](str):
     """The URL path of a collection or an object, with the type of what it holds."""
 
     __slots__ = ()
 
-    def member(self, name: str) -> "ApiPath[ResourceT]":
+    def member(self, name: str) -> ApiPath[ResourceT]:
         """Return the path of one object of this collection."""
         return ApiPath(f"{self}/{name}")
 
@@ -58,10 +57,10 @@ class WriteConflict(Exception):
 class KubernetesApi(Protocol):
     """Objects by their URL paths. Every method can raise `DfsError`."""
 
-    def get(self, path: ApiPath[ResourceT]) -> ResourceT | None:
+    def get[ResourceT: KubernetesObject](self, path: ApiPath[ResourceT]) -> ResourceT | None:
         """Return an object, or None if it does not exist."""
 
-    def items(
+    def items[ResourceT: KubernetesObject](
         self, path: ApiPath[ResourceT], selector: str = "", *, field: str = ""
     ) -> Iterator[ResourceT]:
         """Yield the objects of a collection. Each filter is `KEY=VALUE`, for a label or a field."""
@@ -69,7 +68,7 @@ class KubernetesApi(Protocol):
     def version(self, path: str) -> str:
         """Return the current version of a collection. The read is consistent, and cheap."""
 
-    def watch(
+    def watch[ResourceT: KubernetesObject](
         self, path: ApiPath[ResourceT], version: str, seconds: int
     ) -> Iterator[ResourceChange[ResourceT]]:
         """Yield the events of a collection after `version`, for at most this long."""
@@ -116,7 +115,7 @@ class ApiServerClient:
         self._not_before = 0.0  # on the monotonic clock, as `Retry-After` has asked
 
     @classmethod
-    def in_pod(cls) -> "ApiServerClient":
+    def in_pod(cls) -> ApiServerClient:
         """Use the API server of this pod. Raises `ConfigError` outside Kubernetes."""
         host = os.environ.get("KUBERNETES_SERVICE_HOST", "")
         port = os.environ.get("KUBERNETES_SERVICE_PORT", "")
@@ -127,11 +126,11 @@ class ApiServerClient:
             )
         return cls(host, int(port), ACCOUNT)
 
-    def get(self, path: ApiPath[ResourceT]) -> ResourceT | None:
+    def get[ResourceT: KubernetesObject](self, path: ApiPath[ResourceT]) -> ResourceT | None:
         """See `KubernetesApi`."""
         return self._request("GET", path, optional=True) or None
 
-    def items(
+    def items[ResourceT: KubernetesObject](
         self, path: ApiPath[ResourceT], selector: str = "", *, field: str = ""
     ) -> Iterator[ResourceT]:
         """See `KubernetesApi`."""
@@ -149,7 +148,7 @@ class ApiServerClient:
         page = self._request("GET", f"{path}?{urlencode(query)}")
         return str(page["metadata"].get("resourceVersion", ""))
 
-    def watch(
+    def watch[ResourceT: KubernetesObject](
         self, path: ApiPath[ResourceT], version: str, seconds: int
     ) -> Iterator[ResourceChange[ResourceT]]:
         """See `KubernetesApi`."""

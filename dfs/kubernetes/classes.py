@@ -18,7 +18,7 @@ class StorageClasses(NamedTuple):
     own: set[str]  # those whose volumes dfs provides
 
     @classmethod
-    def read(cls, api: KubernetesApi) -> "StorageClasses":
+    def read(cls, api: KubernetesApi) -> StorageClasses:
         """List the classes. Of several defaults, the API server uses the newest."""
         classes = list(api.items(CLASSES))
         defaults = {

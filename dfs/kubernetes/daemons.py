@@ -16,8 +16,8 @@ from dfs.kubernetes.nodes import DISK_PRESSURE, HOSTNAME, KubernetesNode
 from dfs.kubernetes.resources import (
     ClaimReference,
     ClaimResource,
+    KubernetesObject,
     NodeSelectorRequirement,
-    ResourceT,
     StatefulSetResource,
     VolumeResource,
 )
@@ -195,7 +195,9 @@ class DaemonGroup:
         names = (f"{self.name}-{ordinal}" for ordinal in range(self.replicas))
         return {name: nodes.get(hosts.get(name, "")) for name in names}
 
-    def _by_name(self, path: ApiPath[ResourceT]) -> dict[str, ResourceT]:
+    def _by_name[ResourceT: KubernetesObject](
+        self, path: ApiPath[ResourceT]
+    ) -> dict[str, ResourceT]:
         found = self._api.items(path, f"{_NAME}={self.name}")
         return {item["metadata"]["name"]: item for item in found}
 

@@ -52,7 +52,7 @@ class KubernetesNode:
     cordoned: bool = False
 
     @classmethod
-    def parse(cls, node: NodeResource, zone_label: str) -> "KubernetesNode":
+    def parse(cls, node: NodeResource, zone_label: str) -> KubernetesNode:
         """Extract the fields from a Node object."""
         labels = node["metadata"].get("labels", {})
         spec = node.get("spec", {})

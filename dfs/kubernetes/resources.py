@@ -3,7 +3,7 @@
 The API server omits empty fields, so every key is optional here.
 """
 
-from typing import Generic, TypedDict, TypeVar
+from typing import TypedDict
 
 
 class OwnerReference(TypedDict, total=False):
@@ -34,10 +34,7 @@ class KubernetesObject(TypedDict, total=False):
     metadata: ObjectMeta
 
 
-ResourceT = TypeVar("ResourceT", bound=KubernetesObject)
-
-
-class ResourceChange(TypedDict, Generic[ResourceT], total=False):
+class ResourceChange[ResourceT: KubernetesObject](TypedDict, total=False):
     """One event of a watch."""
 
     type: str

@@ -6,7 +6,7 @@ the bytes of a connection whenever a network partition heals.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import trio
 
@@ -15,7 +15,6 @@ from dfs.kvgateway.errors import KvHttpError
 from dfs.kvgateway.http import KvConnection
 from dfs.rpc.endpoint import RpcEndpoint
 
-T = TypeVar("T")
 POLL = 0.05  # seconds between two looks at the client of a slow change
 
 
@@ -32,7 +31,7 @@ class AwaitedChange:
         await self._connection.require_waiting()
         self._begun.set()
 
-    async def run(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an operation that calls `begin`. Raises its error, or that of `begin`."""
         results: list[T] = []
         errors: list[Exception] = []

@@ -20,7 +20,7 @@ class ReadCondition(NamedTuple):
     none_match: tuple[str, ...]
 
     @classmethod
-    def of(cls, request: KvRequest) -> "ReadCondition":
+    def of(cls, request: KvRequest) -> ReadCondition:
         """Raises `KvHttpError` for a malformed header."""
         return cls(_tags(request, IF_MATCH), _tags(request, IF_NONE_MATCH))
 

@@ -53,7 +53,7 @@ class KvRequest:
     headers: dict[str, str]  # see `header_fields`
 
     @classmethod
-    def parse(cls, target: bytes, headers: dict[str, str]) -> "KvRequest":
+    def parse(cls, target: bytes, headers: dict[str, str]) -> KvRequest:
         """Decode the key and the query."""
         path, _, query_string = target.partition(b"?")
         key = b""

@@ -48,13 +48,13 @@ class MissingObjects:
     def __bool__(self) -> bool:
         return any(self)
 
-    def has_same_nodes(self, other: "MissingObjects") -> bool:
+    def has_same_nodes(self, other: MissingObjects) -> bool:
         """Whether both lack the same tree nodes, which hide other objects from a census."""
         sql = "SELECT DISTINCT id FROM missing WHERE role = ? ORDER BY id"
         pairs = zip_longest(self._scratch.rows(sql, METADATA), other._scratch.rows(sql, METADATA))
         return all(ours == theirs for ours, theirs in pairs)
 
-    def confirm(self, earlier: "MissingObjects") -> None:
+    def confirm(self, earlier: MissingObjects) -> None:
         """From now on, iterate only over the objects that an earlier pass has missed too."""
         self._earlier = earlier
 

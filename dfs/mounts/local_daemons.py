@@ -39,7 +39,7 @@ class LocalDaemons:
         self._next_search = 0.0
 
     @classmethod
-    def of_mount(cls, processes: Iterable[int]) -> "LocalDaemons":
+    def of_mount(cls, processes: Iterable[int]) -> LocalDaemons:
         """Return the daemons of the cluster that the command line of a mount process names."""
         for pid in processes:
             if file := _cluster_file_of(pid):
@@ -91,7 +91,7 @@ def _id_in_file(file: Path) -> str:
     try:
         text, _ = split_pem(inputs.read_file(file, inputs.CLUSTER_FILE), str(file))
         return bytes.fromhex(json.loads(text)["cluster_id"]).hex()
-    except (OSError, ConfigError, ValueError, KeyError, TypeError, RecursionError):
+    except OSError, ConfigError, ValueError, KeyError, TypeError, RecursionError:
         return ""
 
 
@@ -99,7 +99,7 @@ def _is_foreign(data: Path, role: str, wanted: str) -> bool:
     """Whether a data directory is known to belong to another cluster than `wanted`."""
     try:
         return bool(wanted) and read_marker(data, role).cluster_id != wanted
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return False
 
 

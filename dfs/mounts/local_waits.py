@@ -8,7 +8,6 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -18,7 +17,6 @@ from dfs.system.progress import SAMPLE_INTERVAL, Pids, ProgressDeadline, SoftTim
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 CONTACT_TIMEOUT = SoftTimeout(30.0)  # seconds after which no further attempt begins
 MIN_ATTEMPT = 10.0  # seconds for a repeated request, which a starved daemon answers slowly
 MIN_STARVED = 1.0  # seconds; less does not explain why a request has timed out
@@ -69,7 +67,7 @@ def move_on_at_expiry(deadline: ProgressDeadline) -> Iterator[trio.CancelScope]:
         yield scope
 
 
-async def until_deadline(request: Callable[..., Awaitable[T]], timeout: float, pids: Pids) -> T:
+async def until_deadline[T](request: Callable[..., Awaitable[T]], timeout: float, pids: Pids) -> T:
     """Await `request(timeout=...)`, and repeat it for the time that a `SoftTimeout` has gained.
 
     The request itself must keep trying for its timeout. Raises its last error, with the cause.
@@ -86,7 +84,7 @@ async def until_deadline(request: Callable[..., Awaitable[T]], timeout: float, p
             seconds = max(deadline.remaining(), min(timeout, MIN_ATTEMPT))
 
 
-async def repeat_if_starved(
+async def repeat_if_starved[T](
     file: Path, request: Callable[[], Awaitable[T]], timeout: float = CONTACT_TIMEOUT
 ) -> T:
     """Await `request()`, and repeat it if starved local daemons explain why it got no answer.
@@ -113,7 +111,7 @@ async def repeat_if_starved(
 
 
 @contextlib.asynccontextmanager
-async def entered_under_load(
+async def entered_under_load[T](
     file: Path, opening: Callable[[], contextlib.AbstractAsyncContextManager[T]]
 ) -> AsyncIterator[T]:
     """Enter `opening()` for the block, with the attempts of `repeat_if_starved`."""

@@ -121,6 +121,6 @@ class MountService:
         failure: FailureBody = answer
         try:
             error = from_wire(failure["code"], failure["error"], tuple(failure["details"]))
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             raise RemoteProtocolError(f"{path} was answered with status {status}") from None
         raise error

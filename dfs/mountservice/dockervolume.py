@@ -111,7 +111,7 @@ async def create(file: Path, wanted: DockerVolumeSpec) -> str:
             if not (colon or lacks_size):
                 async with registry(cluster) as volumes:
                     return _receipt((await volumes.create_prepared(name, params)).volume_id)
-        except (AlreadyExists, Forbidden):
+        except AlreadyExists, Forbidden:
             pass  # a user who may not create volumes may still have a grant for this one
         try:
             info, _ = await find_volume(cluster, name)
@@ -147,5 +147,5 @@ async def delete(file: Path, wanted: DockerVolumeSpec, receipt: str) -> None:
                 info = await volumes.find_any_state(wanted.name)
                 if _receipt(info.volume_id) == receipt:
                     await volumes.delete(info.name, by=by, volume_id=info.volume_id)
-        except (VolumeNotFound, Forbidden):
+        except VolumeNotFound, Forbidden:
             return

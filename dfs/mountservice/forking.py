@@ -43,7 +43,7 @@ class ForkedProcess:
             self._replies.settimeout(timeout)
             try:
                 self._status = int(self._replies.recv(16) or -signal.SIGKILL)
-            except (TimeoutError, BlockingIOError):
+            except TimeoutError, BlockingIOError:
                 raise subprocess.TimeoutExpired("mount", timeout) from None
         return self._status
 

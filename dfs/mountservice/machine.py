@@ -20,7 +20,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -72,7 +71,6 @@ from dfs.system.vfs.mountinfo import MountEntry as MountedThere
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 SURVEY_INTERVAL = 3.0  # seconds between scans for the nested mounts of containers
 PROBE_TIMEOUT = 5.0  # seconds for a mount to answer statfs
 THREADS = 64  # mounts that start or end at once
@@ -157,7 +155,7 @@ class LocalMountBackend:
             return await self._run(run, limiter=self._starting_stacks)
         return await self._start_in_turn(self._start_mount, target, mount, timeout)
 
-    async def _start_in_turn(
+    async def _start_in_turn[T](
         self,
         start: Callable[[str, MountRequest, float], T],
         target: str,
@@ -596,7 +594,7 @@ class LocalMountBackend:
             block.forget()
         self._files.forget(target)
 
-    async def _run(
+    async def _run[T](
         self, function: Callable[..., T], *args: object, limiter: trio.CapacityLimiter | None = None
     ) -> T:
         """Run in a thread that shutdown abandons; the next service discovers the outcome."""

@@ -79,7 +79,7 @@ class MountRequest:
         values = ((f, getattr(self, f.name)) for f in fields(self))
         return {f.name: value for f, value in values if value != f.default}
 
-    def without_secret(self) -> "MountRequest":
+    def without_secret(self) -> MountRequest:
         """Return a copy that is safe to store and to show."""
         return replace(self, credential=None, key=None)
 
@@ -91,7 +91,7 @@ class MountRequest:
         }
 
     @classmethod
-    def from_json(cls, value: object) -> "MountRequest":
+    def from_json(cls, value: object) -> MountRequest:
         """Validate and decode a request; raises `InvalidArgument`."""
         kinds = {
             "volume": str,
@@ -166,7 +166,7 @@ class MountStatus:
         }
 
     @classmethod
-    def from_json(cls, value: MountStatusBody) -> "MountStatus":
+    def from_json(cls, value: MountStatusBody) -> MountStatus:
         """Decode a status, ignoring the fields that newer services add."""
         return cls(
             volume=value["volume"],

@@ -48,7 +48,8 @@ from dfs.rpc.budget import WriteBudget, WriteCharge
 from dfs.rpc.flow.progress import SLOW_AFTER
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.peers import peers_of
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods.blob_rpc import (
     GET,
     HOLD,
@@ -70,7 +71,7 @@ _TRANSIENT = (Unreachable, Busy, DeadlineExceeded, StaleEpoch)
 _FORGIVEN = 2  # failures of a node after which its requests still extend the deadline
 _PAUSE = (0.05, 1.0)  # seconds before a node that failed is tried again: first, longest
 
-_Answer = tuple[ReplyT, Buffer] | DfsError
+type _Answer[ReplyT: WireTuple] = tuple[ReplyT, Buffer] | DfsError
 _WriteMethod = Method[BlobPutRequest, BlobPutReply]  # `PUT` or `HOLD`
 
 
@@ -184,7 +185,7 @@ class _Batch:
         self.unanswered: dict[object, _SentRequest] = {}
         self._changed = trio.Event()
 
-    def send(
+    def send[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         node: int,
         method: Method[RequestT, ReplyT],
@@ -202,7 +203,7 @@ class _Batch:
         key = object()
         now = client.clock.monotonic()
 
-        def receive(answer: "_Answer[ReplyT]") -> None:
+        def receive(answer: _Answer[ReplyT]) -> None:
             self.unanswered.pop(key, None)
             if not isinstance(answer, DfsError):
                 client.trust(node)
@@ -376,7 +377,7 @@ class _Put(_Batch):
         for name in names:
             self.asked[method, name].add(node)
 
-        def answered(answer: "_Answer[BlobPutReply]") -> None:
+        def answered(answer: _Answer[BlobPutReply]) -> None:
             self.flight.ended(node, size)
             for name in names:
                 self.asked[method, name].discard(node)
@@ -526,7 +527,7 @@ class _Get(_Batch):
                     self.client.suspect(other)
             self.asked[name].add(node)
 
-        def answered(answer: "_Answer[BlobGetReply]") -> None:
+        def answered(answer: _Answer[BlobGetReply]) -> None:
             for name in names:
                 self.asked[name].discard(node)
                 if name in self.todo:

@@ -128,17 +128,17 @@ class WriteBudget:
                 f" {self.limit}; try again"
             )
 
-    def charge(self, size: int) -> "WriteCharge":
+    def charge(self, size: int) -> WriteCharge:
         """Charge the process without checking its limit, for a write that is already admitted."""
         self.used += size
         return WriteCharge(self, size)
 
-    def acquire_nowait(self, size: int) -> "WriteCharge":
+    def acquire_nowait(self, size: int) -> WriteCharge:
         """Charge the process; raises `Busy` if it is at its limit."""
         self.check(size)
         return self.charge(size)
 
-    async def acquire(self, size: int) -> "WriteCharge":
+    async def acquire(self, size: int) -> WriteCharge:
         """Charge the process; waits while it is at its limit."""
         await trio.lowlevel.checkpoint()
         while self.used and self.used + size > self.limit:

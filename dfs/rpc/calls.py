@@ -8,7 +8,6 @@ The `Rpc` below these functions carries a name and plain tuples, and knows no de
 
 from collections.abc import Awaitable, Callable, Generator
 from math import inf
-from typing import Generic
 
 from dfs.env import (
     Answer,
@@ -27,7 +26,7 @@ from dfs.env import (
 )
 from dfs.errors import DfsError, RemoteProtocolError
 from dfs.wire.message_format import WireTuple
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.method import Method
 
 
 class _UnobservedTransfer:
@@ -46,7 +45,7 @@ class _UnobservedTransfer:
 _UNOBSERVED = _UnobservedTransfer()
 
 
-async def call(
+async def call[RequestT: WireTuple, ReplyT: WireTuple](
     rpc: Rpc,
     to: str,
     method: Method[RequestT, ReplyT],
@@ -65,7 +64,7 @@ async def call(
     return method.reply.decode(fields), payload
 
 
-def call_with_callback(
+def call_with_callback[RequestT: WireTuple, ReplyT: WireTuple](
     rpc: Rpc,
     to: str,
     method: Method[RequestT, ReplyT],
@@ -80,7 +79,7 @@ def call_with_callback(
     """Send a request and return at once; see `Rpc.request`."""
 
     # Annotations of a nested function are evaluated in each call, unless they are strings.
-    def answered(answer: "tuple[object, Buffer] | DfsError") -> None:
+    def answered(answer: tuple[object, Buffer] | DfsError) -> None:
         if isinstance(answer, DfsError):
             on_reply(answer)
             return
@@ -106,7 +105,7 @@ def call_with_callback(
     return transfer or _UNOBSERVED
 
 
-def notify(
+def notify[RequestT: WireTuple, ReplyT: WireTuple](
     rpc: Rpc,
     to: str,
     method: Method[RequestT, ReplyT],
@@ -120,7 +119,7 @@ def notify(
     rpc.cast(to, method.name, args, priority=priority, epoch=epoch)
 
 
-async def forward(
+async def forward[RequestT: WireTuple, ReplyT: WireTuple](
     rpc: Rpc,
     to: str,
     method: Method[RequestT, ReplyT],
@@ -138,7 +137,7 @@ async def forward(
     return Forwarded(fields), payload
 
 
-def serve(
+def serve[RequestT: WireTuple, ReplyT: WireTuple](
     method: Method[RequestT, ReplyT], handler: MethodHandler[RequestT, ReplyT]
 ) -> tuple[str, Handler]:
     """Return the entry for the table of `Endpoint.serve` that passes a method to its handler."""
@@ -168,7 +167,7 @@ def serve(
     return method.name, handle_and_encode if method.reply.may_shorten else handle
 
 
-class _EncodedLater(Generic[ReplyT]):
+class _EncodedLater[ReplyT: WireTuple]:
     """A handler's coroutine, whose reply is encoded when it ends."""
 
     __slots__ = ("_encode", "_result")

@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from random import Random
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 
 import trio
 from outcome import Error, Value
@@ -81,7 +81,6 @@ _DELAYED_ACK = 0.1  # seconds; Linux usually delays an acknowledgement by at mos
 _JIFFIES = 0.01  # seconds; the resolution of the kernel's figure
 _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connect
 
-ErrorT = TypeVar("ErrorT", bound=BaseException)
 OnReply = Callable[[tuple[object, Buffer] | DfsError], None]
 
 
@@ -114,7 +113,7 @@ class PendingRequest:
 
     def __init__(
         self, method: str, meta: bytes, data: Buffers, size: int, timeout: float, priority: int,
-        epoch: int, task: Task | None, on_reply: OnReply | None, link: "Link",
+        epoch: int, task: Task | None, on_reply: OnReply | None, link: Link,
     ) -> None:  # fmt: skip
         self.cast = task is None and on_reply is None
         self.method = method
@@ -766,7 +765,7 @@ def was_interrupted(error: DfsError) -> bool:
     return isinstance(error, Unreachable) and INTERRUPTED in error.details
 
 
-def first_error(group: BaseExceptionGroup[ErrorT]) -> ErrorT:
+def first_error[ErrorT: BaseException](group: BaseExceptionGroup[ErrorT]) -> ErrorT:
     """A leaf of an exception group."""
     error = group.exceptions[0]
     while isinstance(error, BaseExceptionGroup):

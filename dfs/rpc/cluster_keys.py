@@ -26,5 +26,5 @@ async def read_or_stale(
 
     try:
         return await read({})
-    except (NoQuorum, DeadlineExceeded):
+    except NoQuorum, DeadlineExceeded:
         return await read(ANY_REPLICA)

@@ -159,7 +159,7 @@ class DescriptorServer:
                 await trio.lowlevel.wait_readable(listener)
                 try:
                     sock, _ = listener.accept()
-                except (BlockingIOError, ConnectionAbortedError):
+                except BlockingIOError, ConnectionAbortedError:
                     continue
                 except OSError as e:
                     if e.errno not in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
@@ -186,7 +186,7 @@ class DescriptorServer:
                 if not (isinstance(token, bytes) and compare_digest(token, self.token)):
                     return
                 await self._give(sock, number)
-        except (OSError, DfsError):
+        except OSError, DfsError:
             return  # the client falls back to reading through RPC
         finally:
             del self._clients[sock]
@@ -288,7 +288,7 @@ class DescriptorClient:
     @classmethod
     async def connect(
         cls, name: str, token: bytes, *, limit: int = 128, path: str = ""
-    ) -> "DescriptorClient":
+    ) -> DescriptorClient:
         """Connect by `name` or else `path`, and keep `limit` descriptors. Raises `Unreachable`."""
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         sock.setblocking(False)
@@ -328,7 +328,7 @@ class DescriptorClient:
                 if asked is not None:
                     self._is_overdue = False
                     asked.set()
-        except (OSError, DfsError):
+        except OSError, DfsError:
             return
         finally:
             self.closed = True

@@ -6,19 +6,16 @@ and Barroso, "The Tail at Scale", CACM 2013.
 
 import math
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 import trio
 
 from dfs.errors import DeadlineExceeded, DfsError
 
-K = TypeVar("K")
-T = TypeVar("T")
 HEAD_START = 0.5  # seconds before the next node is asked as well
 STRAGGLER_TIMEOUT = 1.5  # seconds to wait for the rest after enough nodes have replied
 
 
-async def first_answer(
+async def first_answer[K, T](
     nodes: Iterable[K], ask: Callable[[K], Awaitable[T]], failures: dict[K, DfsError]
 ) -> tuple[K, T] | None:
     """Return the first node that replies, and its reply; None if all fail.
@@ -57,7 +54,7 @@ async def first_answer(
     return found[0]
 
 
-async def all_answers(
+async def all_answers[K, T](
     nodes: Iterable[K], ask: Callable[[K], Awaitable[T]], *, enough: int = 1
 ) -> dict[K, T | DfsError]:
     """Ask all nodes at once, and return each node's reply or error.

@@ -20,7 +20,6 @@ import logging
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
-from typing import Generic
 
 import trio
 
@@ -41,7 +40,7 @@ from dfs.env import (
 from dfs.errors import Busy, DfsError, ForkedMap, StaleEpoch, WrongCluster
 from dfs.rpc import calls
 from dfs.system.scheduling.beat import round_to_beat
-from dfs.wire.method import ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
 from dfs.wire.methods import map_rpc
 from dfs.wire.methods.map_rpc import MapGetReply, MapGetRequest
 
@@ -367,11 +366,11 @@ class MapKeeper:
         else:
             del self._working[epoch]
 
-    def _follow(self, result: Deferred[ReplyT], epoch: int) -> Deferred[ReplyT]:
+    def _follow[ReplyT: WireTuple](self, result: Deferred[ReplyT], epoch: int) -> Deferred[ReplyT]:
         """Include a deferred reply in `fenced` until it is answered."""
         outer: Deferred[ReplyT] = Deferred()
 
-        def answered(answer: "Answer[ReplyT] | Exception") -> None:
+        def answered(answer: Answer[ReplyT] | Exception) -> None:
             self._leave(epoch)
             outer.answer(answer)
 
@@ -399,7 +398,7 @@ class MapKeeper:
         """Whether the caller predates the last replica change, and so counts the wrong nodes."""
         return epoch < changed
 
-    def guard(
+    def guard[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         handler: MethodHandler[RequestT, ReplyT],
         partitions_of: Callable[[RequestT], Iterable[int]],
@@ -456,13 +455,13 @@ class MapKeeper:
         return found
 
 
-async def await_reply(result: HandlerResult[ReplyT]) -> Answer[ReplyT]:
+async def await_reply[ReplyT: WireTuple](result: HandlerResult[ReplyT]) -> Answer[ReplyT]:
     """Wait for what a handler returned, whatever it is: a reply, a `Deferred` or an awaitable."""
     if isinstance(result, Deferred):
         done = trio.Event()
         found: list[Answer[ReplyT] | Exception] = []
 
-        def answered(answer: "Answer[ReplyT] | Exception") -> None:
+        def answered(answer: Answer[ReplyT] | Exception) -> None:
             found.append(answer)
             done.set()
 
@@ -474,7 +473,7 @@ async def await_reply(result: HandlerResult[ReplyT]) -> Answer[ReplyT]:
     return result if isinstance(result, tuple) else await result
 
 
-class _Admitted(Generic[ReplyT]):
+class _Admitted[ReplyT: WireTuple]:
     """A handler's coroutine, which counts in `fenced` until it ends or is closed unstarted."""
 
     __slots__ = ("_epoch", "_keeper", "_result")

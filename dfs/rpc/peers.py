@@ -121,7 +121,7 @@ class PeerRecords:
         )
 
 
-_of_endpoints: "WeakKeyDictionary[Rpc, PeerRecords]" = WeakKeyDictionary()
+_of_endpoints: WeakKeyDictionary[Rpc, PeerRecords] = WeakKeyDictionary()
 
 
 def peers_of(rpc: Rpc, clock: Clock) -> PeerRecords:

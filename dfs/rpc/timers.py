@@ -12,13 +12,12 @@ it is, until a later cancellation finds it about to ring and postpones it.
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from math import inf
-from typing import Any, TypeVarTuple
+from typing import Any
 
 import trio
 
 from dfs.base.clock import current_clock
 
-Ts = TypeVarTuple("Ts")
 # [when, serial, function or None once cancelled or fired, arguments]; compared by (when, serial)
 Timer = list[Any]
 _WHEN, _FUNCTION, _ARGUMENTS = 0, 2, 3  # positions in a `Timer`
@@ -43,7 +42,7 @@ class Timers:
         self._scope: trio.CancelScope | None = None  # its deadline is the alarm
         self._alarm = -inf  # that deadline, which costs a call to ask for; -inf: there is no scope
 
-    def at(self, when: float, fn: Callable[[*Ts], object], *args: *Ts) -> Timer:
+    def at[*Ts](self, when: float, fn: Callable[[*Ts], object], *args: *Ts) -> Timer:
         """Call `fn(*args)` from the timer task once trio's clock reaches `when`."""
         self._serial = serial = self._serial + 1
         timer: Timer = [when, serial, fn, args]
@@ -52,7 +51,7 @@ class Timers:
             self._scope.deadline = self._alarm = when
         return timer
 
-    def soon(self, fn: Callable[[*Ts], object], *args: *Ts) -> None:
+    def soon[*Ts](self, fn: Callable[[*Ts], object], *args: *Ts) -> None:
         """Call `fn(*args)` from the timer task at its next turn; never inline."""
         self._ready.append((fn, args))
         if self._scope is not None:

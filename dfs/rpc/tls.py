@@ -125,7 +125,7 @@ class TlsChannel(Channel):
                     self._inside_record = True
                     self._more = False
                     continue
-                except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+                except ssl.SSLZeroReturnError, ssl.SSLEOFError:
                     break
                 except ssl.SSLError as e:
                     raise _explained(e) from e

@@ -216,7 +216,7 @@ async def accept(listener: socket.socket) -> tuple[socket.socket, str]:
         await trio.lowlevel.wait_readable(listener)
         try:
             sock, source = listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             continue
         sock.setblocking(False)
         with suppress(OSError):  # the peer may be gone again; reading will tell

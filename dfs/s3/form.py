@@ -163,7 +163,7 @@ class _FileBlocks:
         self._delimiter = delimiter
         self._ended = False
 
-    def __aiter__(self) -> "_FileBlocks":
+    def __aiter__(self) -> _FileBlocks:
         return self
 
     async def __anext__(self) -> bytes:

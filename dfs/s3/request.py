@@ -35,7 +35,7 @@ class S3Request:
         target: bytes,
         fields: Iterable[tuple[bytes, bytes]],
         settings: GatewaySettings | None = None,
-    ) -> "S3Request":
+    ) -> S3Request:
         """Decode a request line and its headers. Raises `S3Error`."""
         path, _, query_string = target.partition(b"?")
         if not path.startswith(b"/") or path.startswith(b"//"):

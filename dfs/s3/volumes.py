@@ -20,7 +20,7 @@ from dfs.client.caches.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import ROOT, FileSystem
 from dfs.client.opening import open_volume, registry
-from dfs.client.pool import IdlePool, T
+from dfs.client.pool import IdlePool
 from dfs.client.posix.attributes import set_attr
 from dfs.client.posix.namespace import Caller
 from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
@@ -57,7 +57,7 @@ class _OpenBucket(NamedTuple):
     session: Session
 
 
-class GatewayPool(IdlePool[T]):
+class GatewayPool[T](IdlePool[T]):
     """A pool whose failures are `S3Error`s."""
 
     def _failure(self, key: object, error: Exception, *, opened: bool) -> Exception:

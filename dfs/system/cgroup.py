@@ -78,7 +78,7 @@ class MemoryCgroup:
             # Each pool is (size, free) in bytes. /proc/meminfo counts in KiB.
             machine = _counters(self._proc.parent / "meminfo")
             pools = [(machine["MemTotal:"] << 10, machine["MemAvailable:"] << 10)]
-        except (OSError, KeyError):
+        except OSError, KeyError:
             pools = [(machine_memory(), machine_memory())]
         limits = [(directory, limit_of(directory)) for directory in self.directories()]
         for directory, limit in limits:

@@ -45,7 +45,7 @@ def is_descendant(pid: int, ancestor: int) -> bool:
     while current not in (0, ancestor):
         try:
             current = int(Path(f"/proc/{current}/stat").read_bytes().rpartition(b")")[2].split()[1])
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             if current == pid:
                 return False
             current = pid  # an ancestor has just exited, so its children have a new parent

@@ -61,7 +61,7 @@ def _ask_git(directory: Path) -> str:
         return subprocess.check_output(  # noqa: S603 - a fixed command
             command, text=True, stderr=subprocess.DEVNULL, timeout=5
         ).strip()
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
 
 
@@ -69,7 +69,7 @@ def _read(path: Path) -> str:
     """The text of a file; empty if the file is missing, unreadable or a directory."""
     try:
         return path.read_text("utf-8", "surrogateescape").strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

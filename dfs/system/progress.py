@@ -56,7 +56,7 @@ class _ProcessSample(NamedTuple):
     stopped: bool
     blocked: dict[str, str]  # the context switches of each thread in uninterruptible sleep
 
-    def has_work(self, before: "_ProcessSample") -> bool:
+    def has_work(self, before: _ProcessSample) -> bool:
         """Whether a thread is runnable, or is blocked on another request than `before`."""
         return self.runnable or any(
             before.blocked.get(thread) != switches for thread, switches in self.blocked.items()
@@ -204,8 +204,8 @@ def lock_holders(descriptor: int) -> list[int]:
     return [int(lock[4]) for lock in locks if lock[1] == "FLOCK" and lock[5].endswith(inode)]
 
 
-def communicate(
-    child: "subprocess.Popen[AnyStr]", deadline: ProgressDeadline
+def communicate[AnyStr: (bytes, str)](
+    child: subprocess.Popen[AnyStr], deadline: ProgressDeadline
 ) -> tuple[AnyStr, AnyStr]:
     """As `child.communicate`; raises `subprocess.TimeoutExpired` once the deadline has expired."""
     while True:

@@ -15,7 +15,7 @@ import pickle
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from blake3 import blake3
 
@@ -25,8 +25,6 @@ from dfs.system.sqlite import open_database
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-T = TypeVar("T")
-Key = TypeVar("Key", int, bytes)
 
 CACHE_KIB = 4096
 IN_MEMORY = 16384  # elements that a collection holds before it writes them to the database
@@ -115,7 +113,7 @@ class Scratch:
         return next(self.rows(sql, *values), None)
 
     @cached_property
-    def _cipher(self) -> "AESGCM":
+    def _cipher(self) -> AESGCM:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         return AESGCM(os.urandom(32))
@@ -149,7 +147,7 @@ def _explained(code: int, error: str) -> Exception:
     )
 
 
-class ScratchSorter(Generic[T]):
+class ScratchSorter[T]:
     """Collects comparable values, and yields them in order. They are sealed on disk.
 
     It is an external merge sort, which costs much less for each value than a table with an index.
@@ -215,7 +213,8 @@ class ScratchSorter(Generic[T]):
         self._scratch.execute(f"INSERT INTO {self._table} VALUES (?, ?)", number, page)
 
     def _merged(self, runs: Iterable[range], more: list[T]) -> Iterator[T]:
-        return iter(heapq.merge(*(_read_run(self._scratch, self._table, r) for r in runs), more))
+        sources: list[Iterable[Any]] = [_read_run(self._scratch, self._table, run) for run in runs]
+        return iter(heapq.merge(*sources, more))
 
 
 def _read_run(scratch: Scratch, table: str, run: range) -> Iterator[Any]:
@@ -224,7 +223,7 @@ def _read_run(scratch: Scratch, table: str, run: range) -> Iterator[Any]:
         yield from scratch.unseal(scratch.row(sql, number)[0])
 
 
-class ScratchMap(Generic[Key, T]):
+class ScratchMap[Key: (int, bytes), T]:
     """A mapping that iterates in key order. Values are sealed on disk, but keys are not.
 
     Keys are all `bytes`, or all unsigned 64-bit numbers. A changed value must be assigned again.
@@ -293,7 +292,7 @@ class ScratchMap(Generic[Key, T]):
         self._recent = {}
 
 
-class ScratchSet(ScratchMap[Key, None]):
+class ScratchSet[Key: (int, bytes)](ScratchMap[Key, None]):
     """A set of numbers or hashes that iterates in order."""
 
     def add(self, key: Key) -> None:

@@ -1,14 +1,11 @@
 """A list that overflows into a temporary database; see `dfs.system.scratch`."""
 
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 from dfs.system import scratch
 
-T = TypeVar("T")
 
-
-class ScratchList(Sequence[T]):
+class ScratchList[T](Sequence[T]):
     """A sequence that changes only at its end. An iteration also sees what is appended meanwhile.
 
     The values are sealed on disk, in a database that is freed together with the list.

@@ -30,7 +30,7 @@ def current_phase() -> str:
     """Return the value of the current `ShutdownPhase`."""
     try:
         return str(LINK.readlink())
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return ShutdownPhase.ABSENT
 
 
@@ -78,7 +78,7 @@ def control_group(pid: int | str = "self") -> PurePosixPath:
     """Return the cgroup that systemd gave a process, which is named after its unit, or else `/`."""
     try:
         lines = os.fsdecode(Path(f"/proc/{pid}/cgroup").read_bytes()).splitlines()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         lines = []
     groups = dict(line.split(":", 2)[1:] for line in lines)
     return PurePosixPath(groups.get("name=systemd") or groups.get("", "/"))

@@ -27,7 +27,7 @@ class DirectoryQuota(NamedTuple):
     files: int = 0
 
     @classmethod
-    def of(cls, ino: int, inode: items.Inode) -> "DirectoryQuota":
+    def of(cls, ino: int, inode: items.Inode) -> DirectoryQuota:
         """A quota without limits for this directory."""
         return cls(ino, inode.btime & _BIRTH_BITS)
 

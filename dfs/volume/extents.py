@@ -55,7 +55,7 @@ class Extent(NamedTuple):
         """File offset after the last byte."""
         return self.offset + self.length
 
-    def part(self, start: int, end: int) -> "Extent":
+    def part(self, start: int, end: int) -> Extent:
         """The part of the extent in [start, end), which must lie within it."""
         skip = start - self.offset
         if self.data is not None:

@@ -153,7 +153,7 @@ class Gaps(dict[bytes, list[Step]]):
                     return True
         return base < self._floor
 
-    def after(self, covered: int) -> "Gaps":
+    def after(self, covered: int) -> Gaps:
         """A copy without the steps up to entry `covered`."""
         left = Gaps()
         left._parts = [part for part in self._parts if part.seq > covered]

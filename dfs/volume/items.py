@@ -279,7 +279,7 @@ class Inode:
         return pack((VERSION, *self.fields()))
 
     @classmethod
-    def decode(cls, value: Buffer) -> "Inode":
+    def decode(cls, value: Buffer) -> Inode:
         """Parse a value; raises `Corrupt`."""
         return cls(*inode_fields(value if type(value) is bytes else bytes(value))[1:])
 

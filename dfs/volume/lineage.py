@@ -14,7 +14,7 @@ class VolumeLineage(NamedTuple):
     created: int
 
     @classmethod
-    def of(cls, name: str, params: VolumeParams) -> "VolumeLineage":
+    def of(cls, name: str, params: VolumeParams) -> VolumeLineage:
         """Read the parameter. It names its volume, because clones of older releases inherit it."""
         found = params.get(RESTORED)
         if isinstance(found, dict) and found.get("name") == name and "ids" in found:

@@ -104,7 +104,7 @@ class Overlay:
             if not keys:
                 del self._index[group]
 
-    def absorb(self, other: "Overlay") -> None:
+    def absorb(self, other: Overlay) -> None:
         """Merge in an overlay that was based on this one. Its changes get this overlay's `seq`."""
         for ranges in other.ranges.values():
             for start, end, _ in ranges:
@@ -112,7 +112,7 @@ class Overlay:
         for key, (_, value) in other.items.items():
             self.put(key, value)
 
-    def copy_group(self, other: "Overlay", group: bytes) -> None:
+    def copy_group(self, other: Overlay, group: bytes) -> None:
         """Take over the applied changes of one group, whose keys have a suffix."""
         if group in other.ranges:
             self.ranges[group] = other.ranges[group].copy()

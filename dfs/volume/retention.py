@@ -51,7 +51,7 @@ class EarlyExpiryRecord(NamedTuple):
     anchor: int = 0  # the date of the oldest anchor that has lately expired
 
     @classmethod
-    def of(cls, params: Mapping[str, object]) -> "EarlyExpiryRecord":
+    def of(cls, params: Mapping[str, object]) -> EarlyExpiryRecord:
         """The record of a volume with these parameters."""
         match params.get(EXPIRED_EARLY):
             case (int(time), int(points), int(oldest), int(newest), str(cause), *more):
@@ -66,7 +66,7 @@ class EarlyExpiryRecord(NamedTuple):
         """Whether health still reports it."""
         return self.points > 0 and abs(now - self.time) < EXPIRY_SHOWN
 
-    def extended(self, now: int, dates: Sequence[int], cause: str) -> "EarlyExpiryRecord":
+    def extended(self, now: int, dates: Sequence[int], cause: str) -> EarlyExpiryRecord:
         """Add the restore points with these dates."""
         earlier = self.points if self.is_recent(now) else 0
         span = [*dates, self.oldest, self.newest] if earlier else [*dates] or [0]
@@ -79,7 +79,7 @@ class EarlyExpiryRecord(NamedTuple):
         """Whether health still reports the expiry of an anchor."""
         return self.anchor_time > 0 and abs(now - self.anchor_time) < ANCHOR_SHOWN
 
-    def with_anchor(self, now: int, date: int) -> "EarlyExpiryRecord":
+    def with_anchor(self, now: int, date: int) -> EarlyExpiryRecord:
         """Add the anchor with this date."""
         oldest = min(self.anchor, date) if self.has_recent_anchor(now) else date
         return self._replace(anchor_time=now, anchor=oldest)
@@ -197,7 +197,7 @@ class ThinnedPeriod(NamedTuple):
     tolerated: tuple[int, ...] = ()
 
     @classmethod
-    def of(cls, params: Mapping[str, object]) -> "ThinnedPeriod":
+    def of(cls, params: Mapping[str, object]) -> ThinnedPeriod:
         """The period of a volume with these parameters."""
         match params.get(THINNED):
             case (int(start), int(end), [*tolerated], *_):
@@ -208,7 +208,7 @@ class ThinnedPeriod(NamedTuple):
 
     def extended(
         self, start: int, end: int, times: Sequence[int], *, is_tolerated: bool
-    ) -> "ThinnedPeriod":
+    ) -> ThinnedPeriod:
         """Add an expiry from `start` to `end`; `times` are the restore points before it.
 
         If the policy tolerates all gaps so far, a separate expiry begins a new period, because the

@@ -95,14 +95,14 @@ class View:
             self._overlay.gaps = Gaps()
         return self._overlay.gaps
 
-    def copy(self) -> "View":
+    def copy(self) -> View:
         """Return a view of the current state, with its local changes, for reading only."""
         other = View(self.nodes, self.root, self.seq, self.salt)
         other._overlay.absorb(self._overlay)
         other._overlay.gaps = self.gaps.after(0)
         return other
 
-    def copy_content(self, ino: int) -> "View":
+    def copy_content(self, ino: int) -> View:
         """Return a view in which only the extents of this file may be read."""
         other = View(self.nodes, self.root, self.seq, self.salt)
         group = items.group(ino, items.EXTENT)
@@ -300,7 +300,7 @@ class View:
 
     # ----------------------------------------------------------------------- reading
 
-    def begin(self) -> "Txn":
+    def begin(self) -> Txn:
         """Begin a transaction on the current state."""
         return Txn(self)
 

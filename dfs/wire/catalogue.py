@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 from dfs.wire import reference
 from dfs.wire.arguments import RpcMethod, checker
-from dfs.wire.message_format import UnnamedFormat
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import UnnamedFormat, WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import (
     auth_rpc,
     blob_rpc,
@@ -123,7 +123,9 @@ _SECTIONS = (
 )
 
 
-def _signature(method: Method[RequestT, ReplyT]) -> RpcMethod:
+def _signature[RequestT: WireTuple, ReplyT: WireTuple](
+    method: Method[RequestT, ReplyT],
+) -> RpcMethod:
     return RpcMethod(
         senders=method.senders,
         takes=tuple(method.argument_types().items()),

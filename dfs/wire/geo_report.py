@@ -30,7 +30,7 @@ class SiteProgress(NamedTuple):
     links: dict[str, str]  # name -> role
     has: dict[str, int]  # name -> a time before which all that was committed there has arrived
 
-    def shifted(self, by: int) -> "SiteProgress":
+    def shifted(self, by: int) -> SiteProgress:
         """The same on a clock that is ahead by so many ns."""
         return SiteProgress(
             self.at + by, links=self.links, has={n: at + by for n, at in self.has.items()}
@@ -113,7 +113,7 @@ class GeoReport:
                     found[other] = role
         return found
 
-    def learn_upgrades(self, offer: "GeoReport") -> None:
+    def learn_upgrades(self, offer: GeoReport) -> None:
         """Take over what a peer knows about `upgraded`, after its progress.
 
         A cluster never switches back, but another one can take its name. A linked peer is therefore
@@ -154,7 +154,7 @@ class GeoReport:
         }
 
     @classmethod
-    def decode(cls, value: EncodedGeoReport, shift: int = 0) -> "GeoReport":
+    def decode(cls, value: EncodedGeoReport, shift: int = 0) -> GeoReport:
         """Parse a report from a clock that is behind by `shift` ns; raises `WrongVersion`."""
         if value.get("format") != FORMAT:
             raise WrongVersion(

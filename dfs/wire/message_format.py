@@ -21,12 +21,11 @@ out no fields of such a part.
 
 from collections.abc import Callable
 from types import UnionType
-from typing import Annotated, Any, Generic, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Union, get_args, get_origin
 
 from dfs.errors import RemoteProtocolError
 
 WireTuple = tuple[object, ...]
-MessageT = TypeVar("MessageT", bound=WireTuple)
 
 ALWAYS_SENT = "always sent"
 NO_FIELDS: type[tuple[()]] = tuple  # the type of the message `()`
@@ -34,7 +33,7 @@ NO_FIELDS: type[tuple[()]] = tuple  # the type of the message `()`
 _new_tuple = tuple.__new__
 
 
-class MessageFormat(Generic[MessageT]):
+class MessageFormat[MessageT: WireTuple]:
     """The fields of one type of message."""
 
     def __init__(self, kind: type[MessageT]) -> None:

@@ -6,13 +6,10 @@ only be extended as `dfs.wire.message_format` describes; a change of meaning nee
 
 from collections.abc import Callable, Mapping
 from enum import Enum
-from typing import Annotated, Any, Generic, TypeVar, get_args, get_origin
+from typing import Annotated, Any, get_args, get_origin
 
 from dfs.wire.arguments import ArgumentType, CallerRole
 from dfs.wire.message_format import MessageFormat, UnnamedFormat, WireTuple, is_union
-
-RequestT = TypeVar("RequestT", bound=WireTuple)
-ReplyT = TypeVar("ReplyT", bound=WireTuple)
 
 ANYBODY = CallerRole.ANYBODY
 PROGRAM = CallerRole.PROGRAM
@@ -39,7 +36,7 @@ class Permission(Enum):
     OPERATOR = "operator access"
 
 
-class Method(Generic[RequestT, ReplyT]):
+class Method[RequestT: WireTuple, ReplyT: WireTuple]:
     """An RPC method: its name on the wire, its messages, and the rules for sending it."""
 
     def __init__(

@@ -5,8 +5,8 @@ import textwrap
 from typing import Annotated, Literal, NewType, get_args, get_origin
 
 from dfs.wire.arguments import CallerRole
-from dfs.wire.message_format import MessageFormat, MessageT, UnnamedFormat, is_union
-from dfs.wire.method import Method, Permission, ReplyT, RequestT
+from dfs.wire.message_format import MessageFormat, UnnamedFormat, WireTuple, is_union
+from dfs.wire.method import Method, Permission
 
 INTRODUCTION = """\
 # RPC methods
@@ -37,7 +37,7 @@ def heading(title: str, introduction: str) -> list[str]:
     return lines
 
 
-def entry(method: Method[RequestT, ReplyT]) -> list[str]:
+def entry[RequestT: WireTuple, ReplyT: WireTuple](method: Method[RequestT, ReplyT]) -> list[str]:
     """Return the lines about one method."""
     kinds = [f"from {_senders(method.senders)}"]
     kinds.append("repeatable" if method.repeatable else "not repeatable")
@@ -61,7 +61,7 @@ def entry(method: Method[RequestT, ReplyT]) -> list[str]:
     return lines
 
 
-def field_names(message: MessageFormat[MessageT]) -> str:
+def field_names[MessageT: WireTuple](message: MessageFormat[MessageT]) -> str:
     """List the fields of a message in tuple notation."""
     if isinstance(message, UnnamedFormat):
         return "(...)"
@@ -69,7 +69,7 @@ def field_names(message: MessageFormat[MessageT]) -> str:
     return f"({', '.join(names)})"
 
 
-def _typed_fields(message: MessageFormat[MessageT]) -> str:
+def _typed_fields[MessageT: WireTuple](message: MessageFormat[MessageT]) -> str:
     fields = []
     for name, hint in message.hints.items():
         field = f"{name}: {_type_name(hint)}"

@@ -19,7 +19,7 @@ may lie outside the mount, so the step to a link is outdated once the link has l
 import errno
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import Attr, FileSystem
@@ -31,7 +31,6 @@ from dfs.fuse.callers import FuseCaller
 from dfs.volume import items
 from dfs.volume.view import Txn
 
-T = TypeVar("T")
 MAX_THREADS = 4096  # whose walks are remembered
 MAX_STEPS = 256  # of one walk; older ones belong to earlier calls
 MAX_CHANGED = 4096  # directories whose last change is remembered; the others count as changed
@@ -186,7 +185,7 @@ class ReplacedDirectories:
             raise self._refuse(ctx.pid, directory, outdated)
         trail.end = place
 
-    async def inside(self, work: Awaitable[T], ctx: FuseCaller | None, *directories: int) -> T:
+    async def inside[T](self, work: Awaitable[T], ctx: FuseCaller | None, *directories: int) -> T:
         """Await an operation in directories, and apply the rule if one of them is gone."""
         try:
             return await work

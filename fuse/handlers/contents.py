@@ -195,7 +195,7 @@ class ContentHandlers(HandlerBase):
                 cached=cached,
                 appends=appends,
             )
-        except (Exception, trio.Cancelled):
+        except Exception, trio.Cancelled:
             # The kernel has already copied a write(2) into its pages, and some versions keep them
             # valid after an error. Programs would then read bytes that the file never had.
             if has_filled_pages:

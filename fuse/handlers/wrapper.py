@@ -13,7 +13,7 @@ import logging
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar, cast
+from typing import cast
 
 import trio
 
@@ -22,8 +22,6 @@ from dfs.fuse.binding import FUSEError
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-H = TypeVar("H", bound=Callable[..., Awaitable[object]])
 # The handlers whose requests name an open file.
 HANDLE_OPERATIONS = frozenset(
     ("read", "write", "flush", "fsync", "fallocate", "lseek", "copy_file_range"),
@@ -49,7 +47,7 @@ def through_handle() -> Iterator[None]:
 
 
 @types.coroutine
-def first_wait(
+def first_wait[T](
     coroutine: Coroutine[object, object, T], before_wait: Callable[[], None]
 ) -> Generator[object, object, T]:
     """COMPAT(0.4): await a coroutine, and call `before_wait` when it first blocks."""
@@ -63,7 +61,7 @@ def first_wait(
 
 
 @types.coroutine
-def resume(
+def resume[T](
     coroutine: Coroutine[object, object, T], message: object
 ) -> Generator[object, object, T]:
     """Await a coroutine that has already yielded `message` for the event loop (PEP 380)."""
@@ -85,7 +83,7 @@ def resume(
                 return result
 
 
-def fuse_handler(handler: H) -> H:
+def fuse_handler[H: Callable[..., Awaitable[object]]](handler: H) -> H:
     """Mark a method of `Operations`, or an override of one, as the handler of a request."""
     opened = handler.__name__ in HANDLE_OPERATIONS
 

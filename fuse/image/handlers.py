@@ -14,7 +14,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable, Iterator
 from math import inf
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 import trio
 
@@ -33,7 +33,6 @@ from dfs.fuse.image.space import RETRY_DELAY, ImageSpace
 from dfs.fuse.protocol import UNCACHED
 from dfs.volume.grants.evictions import self_eviction
 
-T = TypeVar("T")
 REFUSAL_TIMEOUT = 300.0  # seconds for a new credential; kubelet may take a minute or two
 REFUSAL_POLL = 5.0  # seconds
 ATTEMPTS = 10  # for an error that may belong to an earlier commit or session
@@ -69,7 +68,7 @@ class ImageOperations(Operations):
         self._pace = ImagePace(fs.files)
         fs.serve_image()
 
-    async def _persist(self, handler: Callable[..., Awaitable[T]], *args: object) -> T:
+    async def _persist[T](self, handler: Callable[..., Awaitable[T]], *args: object) -> T:
         """Run a handler until it succeeds, or its error has proved to be lasting."""
         attempts = 0
         while True:
@@ -89,7 +88,7 @@ class ImageOperations(Operations):
                     raise
             await trio.sleep(RETRY_DELAY)
 
-    async def _change(self, handler: Callable[..., Awaitable[T]], *args: object) -> T:
+    async def _change[T](self, handler: Callable[..., Awaitable[T]], *args: object) -> T:
         """`_persist` for a request whose failure makes the kernel drop writes."""
         try:
             return await self._persist(handler, *args)

@@ -11,7 +11,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from dfs.base.codec import Buffer
 from dfs.client.data.writing.writeback import MAX_SHORT_WRITE
@@ -30,7 +30,6 @@ from dfs.fuse.protocol import InitFeature, Opcode
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Head = tuple[int, ...]  # a `protocol.RequestHeader`
 # Positions in a `Head`. UNIQUE is the request's ID. NODE is the inode that the request is about, or
 # the directory if it is about a name. UID, GID and PID describe the calling process.
@@ -493,7 +492,7 @@ class RequestDecoder:
 
     # ------------------------------------------------------------------ locks
 
-    async def _call_locks(self, work: Awaitable[T]) -> T:
+    async def _call_locks[T](self, work: Awaitable[T]) -> T:
         """Await a method of `MountLocks`, with the error mapping of a handler."""
         try:
             return await work

@@ -56,7 +56,7 @@ class _DirectoryClaim:
     deadline: float = inf  # of the requests that wait
     error: FsError | None = None  # of the last attempt
     is_used: bool = True  # It has admitted a request since its grant.
-    follows: "_DirectoryClaim | None" = None  # for which a holder waits; that one is taken first
+    follows: _DirectoryClaim | None = None  # for which a holder waits; that one is taken first
     attempt: trio.CancelScope = field(default_factory=trio.CancelScope)
     decided: trio.Event = field(default_factory=trio.Event)
 

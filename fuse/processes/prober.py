@@ -257,7 +257,7 @@ class StatProber:
             self.close()
         return b""
 
-    def _start(self) -> "tuple[subprocess.Popen[bytes], trio.socket.SocketType]":
+    def _start(self) -> tuple[subprocess.Popen[bytes], trio.socket.SocketType]:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours, theirs:
             process = subprocess.Popen(  # noqa: S603 - our own interpreter and program

@@ -59,7 +59,8 @@ from dfs.rpc import calls
 from dfs.volume.entries import BARRIER, NEXT
 from dfs.volume.records.session_kinds import WorkerName
 from dfs.volume.watching import KEPT_FOR_WATCHES
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import blob_rpc, chunk_rpc, gc_rpc, watch_rpc
 
 log = logging.getLogger(__name__)
@@ -327,7 +328,7 @@ class GcCycle:
                         deadline=CHECKPOINT_TIMEOUT,
                         patience=ANSWER,
                     )
-                except (VolumeNotFound, VolumeDeleted):
+                except VolumeNotFound, VolumeDeleted:
                     return  # its creation did not come to a journal, or that is forgotten
                 except DfsError as e:
                     self._hold(f"volume {info.name}: {e}", info.params.get("salt", b""))
@@ -723,7 +724,7 @@ class GcCycle:
             return tuple(dict.fromkeys((*nodes, *chunk_replicas.replicas_of(cluster, name))))
         return nodes
 
-    async def _call(
+    async def _call[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         kind: int,
         number: int,

@@ -26,7 +26,8 @@ from dfs.cluster.map import METADATA
 from dfs.env import Priority
 from dfs.errors import DfsError, UnknownMethod
 from dfs.rpc import calls
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import journal_rpc, session_rpc, volume_rpc
 from dfs.wire.volume_fields import VolumeRequest
 
@@ -100,7 +101,7 @@ def _is_replica(cluster: Cluster, node: int, volume: bytes) -> bool:
     return node in current.volume_replicas(volume) or node in old
 
 
-async def _ask_all(
+async def _ask_all[RequestT: WireTuple, ReplyT: WireTuple](
     cluster: Cluster, method: Method[RequestT, ReplyT], requests: Mapping[int, RequestT]
 ) -> dict[int, ReplyT] | None:
     """Return each responding node's reply, or None if a node lacks the method."""
@@ -121,7 +122,7 @@ async def _ask_all(
     return None if older else found
 
 
-async def _call(
+async def _call[RequestT: WireTuple, ReplyT: WireTuple](
     cluster: Cluster, node: int, method: Method[RequestT, ReplyT], request: RequestT, timeout: float
 ) -> ReplyT:
     current = cluster.get_map()

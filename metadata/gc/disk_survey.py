@@ -23,7 +23,8 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DfsError
 from dfs.metadata.gc import object_ids
 from dfs.metadata.gc.refcounts import RefCounts
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import chunk_rpc, gc_rpc, node_rpc
 from dfs.wire.reports.node_status import NodeSpace
 
@@ -48,7 +49,7 @@ ROLES = {object_ids.CHUNK: CHUNK, object_ids.NODE: METADATA}
 class GcCall(Protocol):
     """Sends a request to the daemon of a node that stores this kind of objects."""
 
-    async def __call__(
+    async def __call__[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         kind: int,
         number: int,
@@ -75,7 +76,7 @@ class DiskTrend(NamedTuple):
     most_free: int
     rate: int  # of growth in a second: the highest, with a `RATE_HALF_LIFE`
 
-    def continued(self, total: int, free: int, time: int) -> "DiskTrend":
+    def continued(self, total: int, free: int, time: int) -> DiskTrend:
         """Add a sample. Those of a disk of another size do not count."""
         if abs(total - self.total) > total * NOISE:
             return DiskTrend(total, free, time, most_free=free, rate=0)
@@ -95,7 +96,7 @@ class DiskOutlook(NamedTuple):
     has_grown: bool  # since this collector first saw it
 
     @classmethod
-    def of(cls, space: NodeSpace, trend: DiskTrend, cycle_seconds: int) -> "DiskOutlook":
+    def of(cls, space: NodeSpace, trend: DiskTrend, cycle_seconds: int) -> DiskOutlook:
         """Judge a disk, whose `trend` includes the reply `space`."""
         grown = trend.most_free - trend.free
         lasting = min(grown, int(trend.total * LASTING_MARGIN))

@@ -88,7 +88,7 @@ class DiskShortage(NamedTuple):
     wanted: int  # what the collector tries to free: `least`, or 1 % of the disk if that is more
 
     @classmethod
-    def of(cls, role: str, space: NodeSpace) -> "DiskShortage | None":
+    def of(cls, role: str, space: NodeSpace) -> DiskShortage | None:
         """Judge the reply to `node.space`."""
         limits = limits_of(space)
         total = space["disk_total"]

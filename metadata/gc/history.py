@@ -42,7 +42,7 @@ class HistoryChange(NamedTuple):
         """The number of rows."""
         return len(self.new) + len(self.gone) + len(self.pins)
 
-    def parts(self) -> Iterator["HistoryChange"]:
+    def parts(self) -> Iterator[HistoryChange]:
         """Split this into changes of 1 to `MAX_ROWS` rows.
 
         Additions come first, so an interruption loses no writer name of a removed restore point.

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, S
 from dataclasses import dataclass, field
 from itertools import accumulate, islice, pairwise
 from operator import or_
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dfs.client.registry import VolumeInfo
 from dfs.client.states import State
@@ -32,7 +32,6 @@ HABIT_SIZES = 2.5
 NEARLY = 0.9  # of the greatest loss
 ONSET = 6 * 3600 * 10**9  # ns in which a slow accident does more damage than `NEARLY` allows
 
-K = TypeVar("K", bound=Hashable)
 Holders = int  # a set of bits
 
 
@@ -179,7 +178,7 @@ class FamilySpace:
                     if any(holders >> bit & 1 for bit in volume.anchors):
                         volume.anchor_bytes += holding.size
 
-    def held_by(
+    def held_by[K: Hashable](
         self, candidates: Holders, weigh: Callable[[Holding], Mapping[K, int]]
     ) -> dict[Holders, Counter[K]]:
         """Return the weights of what only these restore points hold."""
@@ -227,7 +226,7 @@ class FamilySpace:
         order += [bits[i] for i in reversed(retention.least_useful(dates, self._now, len(bits)))]
         return KeepingOrder([*dict.fromkeys(order)], holders_of({*last_resort}))
 
-    def give_way(
+    def give_way[K: Hashable](
         self,
         space: Mapping[Holders, Counter[K]],
         orders: Mapping[VolumeHistory, Sequence[int]],
@@ -336,7 +335,7 @@ def holders_of(bits: Iterable[int]) -> Holders:
     return sum(1 << bit for bit in bits)
 
 
-def total_of(space: Mapping[Holders, Counter[K]]) -> Counter[K]:
+def total_of[K: Hashable](space: Mapping[Holders, Counter[K]]) -> Counter[K]:
     """The bytes that all restore points together hold."""
     total = Counter[K]()
     for sizes in space.values():
@@ -344,7 +343,7 @@ def total_of(space: Mapping[Holders, Counter[K]]) -> Counter[K]:
     return total
 
 
-def spare(
+def spare[K: Hashable](
     space: Mapping[Holders, Counter[K]], bits: Sequence[int], slack: dict[K, int]
 ) -> set[int]:
     """Choose the bits to keep, in their order, and subtract what they hold from `slack`.

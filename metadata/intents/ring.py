@@ -76,7 +76,7 @@ class IntentRing:
     # ------------------------------------------------------------------------------- beginning
 
     @classmethod
-    def make(cls, disk: Disk, size: int, salt: bytes) -> "IntentRing":
+    def make(cls, disk: Disk, size: int, salt: bytes) -> IntentRing:
         """Create a ring and write all its blocks. It blocks, and raises `DiskFull`."""
         file = disk.open(RING, create=True, truncate=True)
         try:
@@ -95,7 +95,7 @@ class IntentRing:
         return ring
 
     @classmethod
-    def open(cls, disk: Disk) -> "IntentRing | None":
+    def open(cls, disk: Disk) -> IntentRing | None:
         """Recover the ring, or return None if there is none. It blocks; raises `StoreFailed`."""
         if not disk.exists(MADE):
             return None

@@ -21,6 +21,7 @@ means data loss.
 """
 
 from struct import Struct
+from typing import cast
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import crc32
@@ -66,7 +67,7 @@ def decode(kind: int, body: bytes) -> Record:
         return decode_entry(body)
     if kind == PROMISED:
         return (PROMISED, _PROMISED.unpack(body))
-    return (BASE, *unpack(body))
+    return cast("Record", (BASE, *unpack(body)))
 
 
 def decode_entry(body: bytes) -> EntryRecord:

@@ -6,7 +6,7 @@ ones. Each waiting call is one parked task, which the replica wakes by its deadl
 
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, TypeVarTuple
+from typing import Protocol
 
 import outcome
 import trio
@@ -32,9 +32,8 @@ from dfs.metadata.journal.records import Ballot, JournalBase, RecoveredState
 from dfs.metadata.journal.replica import PaxosReplica
 from dfs.wire.methods.journal_rpc import JournalStatus
 
-About = TypeVarTuple("About")
 # An operation of `PaxosReplica`, called with (ticket, deadline, now, further arguments).
-Verb = Callable[[Ticket, float, float, *About], list[Effect]]
+type Verb[*About] = Callable[[Ticket, float, float, *About], list[Effect]]
 
 READ_BYTES = 1 << 20  # payload that `entries` returns by default
 
@@ -52,7 +51,7 @@ class JournalServices(Protocol):
     number: int
     log: JournalLog
     forks: KnownForks
-    active: set["JournalHandle"]
+    active: set[JournalHandle]
     replica_class: type[PaxosReplica]
     now: Callable[[], float]
 
@@ -63,13 +62,13 @@ class JournalServices(Protocol):
     def is_sending(self, to: int, volume: bytes) -> bool: ...  # noqa: D102 - see the implementation
     def report(self, text: str) -> None: ...  # noqa: D102 - see the implementation
     def request_cleanup(self) -> None: ...  # noqa: D102 - see the implementation
-    def watch_timers(self, journal: "JournalHandle") -> None: ...  # noqa: D102 - see the implementation
+    def watch_timers(self, journal: JournalHandle) -> None: ...  # noqa: D102 - see the implementation
 
 
 class _Waiter:
     __slots__ = ("done", "result", "task", "then")
 
-    def __init__(self, then: "Callable[[int | DfsError], None] | None" = None) -> None:
+    def __init__(self, then: Callable[[int | DfsError], None] | None = None) -> None:
         self.task: trio.lowlevel.Task | None = None
         self.then = then
         self.done = False
@@ -263,7 +262,7 @@ class JournalHandle:
             self._run_effects(self.replica.trim(below - 1, self._host.now()))
             self._host.request_cleanup()
 
-    def _begin(
+    def _begin[*About](
         self,
         waiter: _Waiter,
         verb: Verb[*About],
@@ -286,7 +285,7 @@ class JournalHandle:
             self._run_effects(verb(ticket, now + timeout, now, *about))
         return ticket
 
-    async def _call(
+    async def _call[*About](
         self, verb: Verb[*About], timeout: float, *about: *About, writes: bool = True
     ) -> int:
         """Like `_begin`, but wait for the outcome: a seq, or 0 if the operation has none."""

@@ -20,7 +20,6 @@ segment is removed.
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from typing import TypeVarTuple
 
 import trio
 
@@ -57,8 +56,6 @@ from dfs.metadata.journal.records import (
     UnreadEntry,
     replay,
 )
-
-Ts = TypeVarTuple("Ts")
 
 SEGMENT_BYTES = 64 << 20
 PREALLOCATED_BYTES = 1 << 20  # bytes of zeros after the last record, at most 1/4 of a segment
@@ -125,7 +122,7 @@ class JournalLog:
         *,
         segment_bytes: int = SEGMENT_BYTES,
         later: Later | None = None,
-    ) -> tuple["JournalLog", dict[bytes, RecoveredState]]:
+    ) -> tuple[JournalLog, dict[bytes, RecoveredState]]:
         """Recover the log under a directory: the log and the state of every journal in it.
 
         Raises `StoreFailed`, naming file and offset, when records that were durable are missing.
@@ -280,7 +277,7 @@ class JournalLog:
             self._parked = None
             trio.lowlevel.reschedule(parked)
 
-    def when_durable(self, batch: int, fn: Callable[[*Ts], object], *args: *Ts) -> None:
+    def when_durable[*Ts](self, batch: int, fn: Callable[[*Ts], object], *args: *Ts) -> None:
         """Call `fn(*args)` when the batch becomes durable. It must not be durable yet."""
         self._waiting.setdefault(batch, []).append((fn, args))
 
@@ -321,7 +318,7 @@ class JournalLog:
             try:
                 await self._disk.run(self._extend, segment, size)
                 segment.size = size + len(self._step)
-            except (DiskFull, Busy):  # or there are no descriptors
+            except DiskFull, Busy:  # or there are no descriptors
                 segment.cramped = True
             finally:
                 self._extending = False

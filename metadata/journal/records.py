@@ -97,7 +97,7 @@ def config_of(payload: bytes) -> tuple[int, int, tuple[int, ...]] | None:
     try:
         stored = entries.decode(payload)
         entry = typed_entry(stored)
-    except (Corrupt, RemoteProtocolError):
+    except Corrupt, RemoteProtocolError:
         return None
     if not isinstance(entry, GenesisEntry | ConfigEntry):
         return None

@@ -78,15 +78,15 @@ class OperationOwner(Protocol):
 
     def send(self, node: int, epoch: int, request: Request, ticket: Ticket) -> None: ...  # noqa: D102 - see the implementation
     def offer(self, data: bytes) -> None: ...  # noqa: D102 - see the implementation
-    def finish(self, operation: "KvOperation", result: Outcome) -> None: ...  # noqa: D102 - see the implementation
+    def finish(self, operation: KvOperation, result: Outcome) -> None: ...  # noqa: D102 - see the implementation
     def plan(self, partition: int, options: QuorumOptions) -> QuorumPlan: ...  # noqa: D102 - see the implementation
     def order(self, members: Row) -> tuple[int, ...]: ...  # noqa: D102 - see the implementation
     def hedge_delay(self, nodes: Iterable[int]) -> float: ...  # noqa: D102 - see the implementation
-    def changed_since(self, operation: "KvOperation") -> bool: ...  # noqa: D102 - see the implementation
-    def is_replica_since(self, operation: "KvOperation") -> bool: ...  # noqa: D102 - see the implementation
-    def wake(self, operation: "KvOperation", when: float) -> None: ...  # noqa: D102 - see the implementation
-    def minted(self, now: float, operation: "KvOperation") -> None: ...  # noqa: D102 - see the implementation
-    def unminted(self, operation: "KvOperation") -> None: ...  # noqa: D102 - see the implementation
+    def changed_since(self, operation: KvOperation) -> bool: ...  # noqa: D102 - see the implementation
+    def is_replica_since(self, operation: KvOperation) -> bool: ...  # noqa: D102 - see the implementation
+    def wake(self, operation: KvOperation, when: float) -> None: ...  # noqa: D102 - see the implementation
+    def minted(self, now: float, operation: KvOperation) -> None: ...  # noqa: D102 - see the implementation
+    def unminted(self, operation: KvOperation) -> None: ...  # noqa: D102 - see the implementation
 
 
 class KvOperation:

@@ -13,7 +13,6 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
-from typing import TypeVar
 
 import trio
 
@@ -62,7 +61,8 @@ from dfs.metadata.store.engine import Store
 from dfs.rpc import calls
 from dfs.rpc.budget import WriteBudget
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import kv_rpc, reg_rpc
 from dfs.wire.methods.kv_rpc import KvGetReply, KvGetRequest, KvPutReply, KvPutRequest
 
@@ -74,8 +74,6 @@ MIN_PAUSE = 1.0  # seconds; a shorter pause of the process is usual on a busy ma
 _ALARM_SLACK = TICK / 2  # seconds; rounding must not let the alarm ring before anything is due
 _REMOTE = frozenset((GET, MERGE, HINT))  # the requests that a peer may send
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy)  # errors after which the next replica is tried
-
-_ForwardableT = TypeVar("_ForwardableT", KvGetRequest, KvPutRequest)
 
 
 class KvService:
@@ -288,7 +286,7 @@ class KvService:
         self._admit_user(size)
         self._peer_space.check(int.from_bytes(row[1:3]))  # the row's partition
 
-    async def _late(
+    async def _late[RequestT: WireTuple, ReplyT: WireTuple](
         self, handler: MethodHandler[RequestT, ReplyT], ctx: RequestContext, request: RequestT
     ) -> Answer[ReplyT]:
         """Fetch the caller's newer map, and then run the handler."""
@@ -296,12 +294,12 @@ class KvService:
         await self._keeper.catch_up(ctx.epoch)
         return await _reply_of(handler(ctx, request, memoryview(b"")))
 
-    async def _forward_or_serve(
+    async def _forward_or_serve[ForwardableT: (KvGetRequest, KvPutRequest), ReplyT: WireTuple](
         self,
-        handler: MethodHandler[_ForwardableT, ReplyT],
+        handler: MethodHandler[ForwardableT, ReplyT],
         ctx: RequestContext,
-        method: Method[_ForwardableT, ReplyT],
-        request: _ForwardableT,
+        method: Method[ForwardableT, ReplyT],
+        request: ForwardableT,
         replicas: tuple[int, ...],
     ) -> Answer[ReplyT]:
         """Forward a request if a replica is within reach, or else run its handler again."""
@@ -323,11 +321,11 @@ class KvService:
             self.core.observe_silence(clock.monotonic(), node)
         return await _reply_of(handler(ctx, request, memoryview(b"")))
 
-    async def _forward(
+    async def _forward[ForwardableT: (KvGetRequest, KvPutRequest), ReplyT: WireTuple](
         self,
         ctx: RequestContext,
-        method: Method[_ForwardableT, ReplyT],
-        request: _ForwardableT,
+        method: Method[ForwardableT, ReplyT],
+        request: ForwardableT,
         replicas: tuple[int, ...],
     ) -> Answer[ReplyT]:
         """Forward a request to the replicas in turn, until one of them serves it."""
@@ -594,7 +592,7 @@ def _batch_reply(replies: list[Reply], is_nearly_full: bool) -> reg_rpc.RegBatch
     return reg_rpc.RegBatchReply(replies=tuple(found), is_nearly_full=is_nearly_full or None)
 
 
-async def _reply_of(answer: HandlerResult[ReplyT]) -> Answer[ReplyT]:
+async def _reply_of[ReplyT: WireTuple](answer: HandlerResult[ReplyT]) -> Answer[ReplyT]:
     """Await whatever a handler has returned."""
     if isinstance(answer, tuple):
         return answer
@@ -603,12 +601,12 @@ async def _reply_of(answer: HandlerResult[ReplyT]) -> Answer[ReplyT]:
     return await answer
 
 
-async def _wait(answer: Deferred[ReplyT]) -> Answer[ReplyT]:
+async def _wait[ReplyT: WireTuple](answer: Deferred[ReplyT]) -> Answer[ReplyT]:
     """Await a deferred answer, for the few callers that are tasks."""
     done = trio.Event()
     found: list[Answer[ReplyT] | Exception] = []
 
-    def take(result: "Answer[ReplyT] | Exception") -> None:
+    def take(result: Answer[ReplyT] | Exception) -> None:
         found.append(result)
         done.set()
 

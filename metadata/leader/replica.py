@@ -292,7 +292,7 @@ class VolumeReplica:
             raise OwnershipLost(f"the ballot of volume {self.volume.hex()} was lost again")
         raise type(error)(str(error), *error.details) from error
 
-    async def _take_over(self, attempt: "_Attempt", prepared: bool) -> None:
+    async def _take_over(self, attempt: _Attempt, prepared: bool) -> None:
         try:
             begun = await self._read() if prepared else None
             await self.journal.acquire(self._quorum.stretch(ACQUIRE_TIMEOUT))

@@ -41,7 +41,7 @@ from dfs.rpc.blobs import BlobClient
 from dfs.system.scheduling.future import ResultWaiter
 from dfs.wire.catalogue import CHECKS
 from dfs.wire.message_format import WireTuple
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.method import Method
 from dfs.wire.methods import intent_rpc, session_rpc
 from dfs.wire.methods.intent_rpc import PermitReply, PermitRequest, ReplayRequest
 from dfs.wire.methods.session_rpc import WireTxn
@@ -168,7 +168,7 @@ class VolumeDispatcher:
             "forwarded": self.forwarded,
         }
 
-    async def ask(
+    async def ask[RequestT: WireTuple, ReplyT: WireTuple](
         self, ctx: RequestContext, method: Method[RequestT, ReplyT], request: RequestT
     ) -> ReplyT:
         """Serve a request of this node as if it had come from the network."""

@@ -385,7 +385,7 @@ class VolumeService:
         self.watches.note_holder_has(sid, have, core)
         self._backlog += size
 
-        def decided(outcome: "CommitOutcome | DfsError") -> None:
+        def decided(outcome: CommitOutcome | DfsError) -> None:
             self._backlog -= size
             if isinstance(outcome, Delegated):  # it must wait for the recall of the lease
                 self._nursery.start_soon(finish, self.commit(args))
@@ -413,7 +413,7 @@ class VolumeService:
                     reply = self._commit_reply(term, request, have, mark, seq, results)
                     self._nursery.start_soon(finish, reply)
 
-        async def finish(rest: "Awaitable[CommitReply]") -> None:
+        async def finish(rest: Awaitable[CommitReply]) -> None:
             try:
                 then(await rest)
             except DfsError as e:

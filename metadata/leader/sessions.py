@@ -98,7 +98,7 @@ class SessionRecord:
         """The outcome of the last request that reached the journal, or else the session's ID."""
         return LastCommit(self.no, seq=self.seq if self.no else self.sid, verdicts=self.results)
 
-    def succeed(self, old: "SessionRecord") -> None:
+    def succeed(self, old: SessionRecord) -> None:
         """Inherit the outcomes of a predecessor; see `clients/session_recovery.py`."""
         known = [*old.predecessors.items(), (old.nonce, old.outcome)]
         self.predecessors = dict([*self.predecessors.items(), *known][-MAX_PREDECESSORS:])
@@ -141,7 +141,7 @@ class ControlState:
         )
 
     @classmethod
-    def decode(cls, value: object) -> "ControlState":
+    def decode(cls, value: object) -> ControlState:
         """Parse; raises `Corrupt` for anything that is not of this version."""
         if not isinstance(value, tuple) or len(value) != 6 or value[0] != CONTROL_VERSION:
             raise Corrupt(f"control state is not of version {CONTROL_VERSION}: {str(value)[:40]}")

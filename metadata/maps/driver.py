@@ -17,7 +17,6 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 import trio
 
@@ -39,7 +38,7 @@ from dfs.metadata.maps.agreement import MapService
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.wire.message_format import WireTuple
-from dfs.wire.method import Method, ReplyT
+from dfs.wire.method import Method
 from dfs.wire.methods import chunk_rpc, map_rpc
 
 log = logging.getLogger(__name__)
@@ -54,11 +53,10 @@ RESTART_PATIENCE = 600.0  # most seconds that a removal waits for a silent node 
 SEEN_LATE = 2.0  # seconds of a removal after which a voter that is new to it has missed reports
 
 Report = Callable[[], Awaitable[MetadataProgress]]
-ProgressT = TypeVar("ProgressT")
 
 
 @dataclass(frozen=True)
-class _ProgressQuery(Generic[ReplyT, ProgressT]):
+class _ProgressQuery[ReplyT: WireTuple, ProgressT]:
     """How the daemons of one role report their progress."""
 
     role: str
@@ -297,7 +295,7 @@ class MapDriver:
             self._logged_at = now
             log.info("the transition is waiting: %s", text)
 
-    async def _ask_all(
+    async def _ask_all[ReplyT: WireTuple, ProgressT](
         self, current: ClusterMap, query: _ProgressQuery[ReplyT, ProgressT]
     ) -> Mapping[int, ProgressT]:
         found: dict[int, ProgressT] = {}
@@ -307,7 +305,7 @@ class MapDriver:
                     nursery.start_soon(self._ask, node, query, current.epoch, found)
         return found
 
-    async def _ask(
+    async def _ask[ReplyT: WireTuple, ProgressT](
         self,
         node: ClusterNode,
         query: _ProgressQuery[ReplyT, ProgressT],

@@ -166,7 +166,7 @@ class Rebalance:
             await self._keeper.wait_for(self._keeper().epoch + 1)
         scope.cancel()
 
-    async def _push_to(self, target: "_PushTarget") -> None:
+    async def _push_to(self, target: _PushTarget) -> None:
         """One stream: take batches until none are left, failed ones included."""
         clock = self._env.clock
         node = target.node

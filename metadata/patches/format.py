@@ -48,7 +48,7 @@ class PatchPlace(NamedTuple):
     patch: int
 
     @classmethod
-    def of_key(cls, key: bytes) -> "PatchPlace":
+    def of_key(cls, key: bytes) -> PatchPlace:
         """Parse the key of a patch or a base."""
         return cls._make(_PLACE.unpack_from(key, len(PREFIX)))
 

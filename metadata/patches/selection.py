@@ -24,7 +24,7 @@ def patchable_node(blob: bytes) -> TreeNode | None:
         if {*map(type, node.keys), *map(type, node.values)} != {bytes}:
             return None
         kinds = bytes(map(_kind_of, node.keys))
-    except (Corrupt, IndexError):  # A blob need not be a node of a volume's tree.
+    except Corrupt, IndexError:  # A blob need not be a node of a volume's tree.
         return None
     return node if kinds.count(EXTENT) >= EXTENT_SHARE * len(kinds) else None
 

@@ -73,7 +73,7 @@ def decode(data: bytes, path: str) -> Manifest:
             RunMeta(
                 level,
                 tuple(TableMeta(*meta) for meta in tables),
-                tuple((*loss, "") if version == 1 else loss for loss in lost),
+                tuple((low, high, "") for low, high in lost) if version == 1 else tuple(lost),
             )
             for level, tables, lost in runs
         ),

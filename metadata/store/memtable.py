@@ -67,7 +67,7 @@ class Memtable:
             self._new = []
         return self._sorted
 
-    def copy(self) -> "Memtable":
+    def copy(self) -> Memtable:
         """Copy the current state, for a snapshot."""
         other = Memtable(self.segments)
         other.data = self.data.copy()

@@ -67,7 +67,7 @@ class IndexBudget:
                 self._drop(kind, others[0])
                 self.evictions += 1
 
-    def _drop(self, part: Part, table: "ref[SSTable]") -> None:
+    def _drop(self, part: Part, table: ref[SSTable]) -> None:
         self.bytes -= self._loaded[part].pop(table, 0)
         if (alive := table()) is not None:
             setattr(alive, part, None)

@@ -96,7 +96,7 @@ class _Sync:
 
     __slots__ = ("_log", "_segments")
 
-    def __init__(self, log: "WriteAheadLog", segments: list[tuple[_Segment, int]]) -> None:
+    def __init__(self, log: WriteAheadLog, segments: list[tuple[_Segment, int]]) -> None:
         self._log = log
         self._segments = segments
 

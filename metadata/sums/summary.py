@@ -60,7 +60,7 @@ class InodePart(NamedTuple):
     inline: int = 0  # bytes, including `head`
     position: int = 0  # the sum of `_position` over the inline extents
 
-    def stray_correction(self, ino: int) -> "WindowPart":
+    def stray_correction(self, ino: int) -> WindowPart:
         """Correct the windows' stray bytes, which were counted without knowing the file's size."""
         if self.size <= SMALL_FILE:
             return WindowPart(ino, number=0, stray=0)

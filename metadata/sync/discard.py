@@ -37,7 +37,8 @@ from dfs.metadata.sync.handover import Handover
 from dfs.metadata.sync.steps import Steps, WriteLocal
 from dfs.metadata.sync.synchronise import ATTEMPTS, Synchroniser
 from dfs.rpc import calls
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import blob_rpc
 
 INTERVAL = 600.0
@@ -268,7 +269,7 @@ class Discard(Worker):
         await self._call(cluster, replica, blob_rpc.PUT, request, [data for _, data in group])
         self.pushed += len(group)
 
-    async def _call(
+    async def _call[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         cluster: ClusterMap,
         replica: int,

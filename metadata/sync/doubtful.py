@@ -43,7 +43,7 @@ class DoubtfulValue(NamedTuple):
         return _FORMAT + codec.pack(tuple(self))
 
     @classmethod
-    def decode(cls, data: bytes) -> "DoubtfulValue":
+    def decode(cls, data: bytes) -> DoubtfulValue:
         """Raises `Corrupt`."""
         if data[:1] != _FORMAT:
             raise Corrupt(f"a doubtful value has format {data[:1].hex()}: upgrade dfs")

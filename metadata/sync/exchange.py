@@ -36,7 +36,7 @@ class ExchangeResult:
     errors: list[str] = field(default_factory=list)  # partitions that could not be compared
     failed: list[int] = field(default_factory=list)  # those partitions
 
-    def add(self, other: "ExchangeResult") -> None:
+    def add(self, other: ExchangeResult) -> None:
         """Add another result to this one."""
         self.partitions += other.partitions
         self.pulled += other.pulled

@@ -8,19 +8,19 @@ anything may change across one.
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 
-T = TypeVar("T")
-Steps = Generator[object, Any, T]  # Each kind of effect has its own type of result.
+type Steps[T] = Generator[object, Any, T]  # Each kind of effect has its own type of result.
 Ops = Sequence[tuple[bytes, bytes | None]]
 
 Item = tuple[bytes, bytes]  # row key, value
 
 
 @dataclass(frozen=True, slots=True)
-class Call(Generic[RequestT, ReplyT]):
+class Call[RequestT: WireTuple, ReplyT: WireTuple]:
     """Call a node and return its reply. `epoch` is that of the map on which the call is based."""
 
     node: int
@@ -29,7 +29,7 @@ class Call(Generic[RequestT, ReplyT]):
     epoch: int
 
 
-def ask(
+def ask[RequestT: WireTuple, ReplyT: WireTuple](
     node: int, method: Method[RequestT, ReplyT], request: RequestT, epoch: int
 ) -> Steps[ReplyT]:
     """Yield a `Call`. Unlike a plain `yield`, this gives the reply its type."""
@@ -122,7 +122,7 @@ class Pause:
     backlog: int = 0
 
 
-def drain(steps: Steps[T]) -> T:
+def drain[T](steps: Steps[T]) -> T:
     """Run a protocol that yields no effects. Raises `RuntimeError` if it yields one."""
     try:
         effect = next(steps)

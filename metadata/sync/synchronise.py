@@ -8,7 +8,6 @@ partition has returned to this node, which first clears its old rows (`kv/regain
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import trio
 
@@ -42,10 +41,10 @@ from dfs.metadata.sync.steps import (
 from dfs.metadata.sync.tombstones import Tombstones
 from dfs.rpc import calls
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import hints_rpc, reg_rpc, sync_rpc, tomb_rpc
 
-T = TypeVar("T")
 TIMEOUT = 60.0  # seconds for one call; a later reply counts as none
 # Timeouts of the attempts of one push call, in seconds. A whole transition waits for it, so a lost
 # message must cost little, while a slow replica gets more time.
@@ -224,7 +223,7 @@ class Synchroniser:
 
     # -- driving
 
-    async def run(
+    async def run[T](
         self,
         steps: Steps[T],
         rest: Resting | None = None,
@@ -257,7 +256,9 @@ class Synchroniser:
         finally:
             steps.close()
 
-    async def _call(self, call: Call[RequestT, ReplyT], attempts: Sequence[float]) -> ReplyT:
+    async def _call[RequestT: WireTuple, ReplyT: WireTuple](
+        self, call: Call[RequestT, ReplyT], attempts: Sequence[float]
+    ) -> ReplyT:
         for timeout in attempts:
             try:
                 result, _ = await calls.call(
@@ -373,7 +374,7 @@ class Synchroniser:
             ]
         )
 
-    def _serve(
+    def _serve[RequestT: WireTuple, ReplyT: WireTuple](
         self, method: Method[RequestT, ReplyT], begin: Callable[[int, RequestT], Steps[ReplyT]]
     ) -> tuple[str, Handler]:
         """Serve a method by driving `begin(epoch, request)`.

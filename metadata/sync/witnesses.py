@@ -96,7 +96,7 @@ def testimony_of(
     request = sync_rpc.SyncHorizonRequest(from_node=node.me, partition=partition)
     try:
         reply = yield from ask(peer, sync_rpc.HORIZON, request, node.get_map().epoch)
-    except (Busy, UnknownMethod):  # It may be damaged. COMPAT(0.5): it cannot tell.
+    except Busy, UnknownMethod:  # It may be damaged. COMPAT(0.5): it cannot tell.
         return Testimony(copies, recorded, intact_since=None)
     return Testimony(copies, merge_all([reply.horizon]), reply.intact_since)
 

@@ -69,7 +69,7 @@ class SyncWorker(Worker):
         await self.rest(size=size, backlog=backlog)
 
     async def _recompute(
-        self, snapshots: "_Snapshots", table: int, partition: int, *, prepared: bool = False
+        self, snapshots: _Snapshots, table: int, partition: int, *, prepared: bool = False
     ) -> int:
         """Rebuild the digests of a partition (see `rebuild`); returns how many sums were wrong."""
         damaged = self.sync.digests.damaged

@@ -83,7 +83,7 @@ class Span:
     def _now(self) -> tuple[float, float, float]:
         return trio.current_time(), cpu(os.getpid()), sum(map(cpu, self.servers))
 
-    def __enter__(self) -> "Span":
+    def __enter__(self) -> Span:
         self.before = self._now()
         return self
 

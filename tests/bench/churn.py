@@ -75,7 +75,7 @@ def memory(cluster):
             try:
                 pages = Path(f"/proc/{cluster.pid(node, role)}/statm").read_text().split()[1]
                 found.append(int(pages) * 4096 // MIB)
-            except (OSError, IndexError):
+            except OSError, IndexError:
                 found.append(0)
     return found
 

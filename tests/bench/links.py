@@ -414,7 +414,7 @@ def main():
                     for what, value in measure(columns[name], args.mib or mib):
                         print(f"{row}, {name}: {what}: {value:.2f}", file=sys.stderr)
                         results[row, what][name].append(value)
-                except (OSError, RuntimeError, AssertionError):
+                except OSError, RuntimeError, AssertionError:
                     print(f"{row} has failed for {name}:\n{traceback.format_exc(-1)}", flush=True)
                     status = 1
                 columns[name].system.settle()

@@ -256,7 +256,7 @@ def cpu_seconds(pids):
             ticks += sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[11:15]))
             for children in process.glob("task/*/children"):
                 left += children.read_text().split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue  # its parent accounts for a process that has ended
     return ticks / TICK
 

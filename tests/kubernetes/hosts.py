@@ -166,6 +166,6 @@ def _start_time(pid):
     """Distinguishes a process from later ones with its ID; None if it has exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     return None if fields[0] == "Z" else fields[19]

@@ -130,7 +130,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory(prefix="dfs-release-") as directory:
             factory = SimpleNamespace(mktemp=lambda _name: Path(directory))
             return run_seeds(options, options.release and unpack(options.release, factory))
-    except (Exception, pytest.skip.Exception):  # The rig skips if the host lacks something.
+    except Exception, pytest.skip.Exception:  # The rig skips if the host lacks something.
         log.exception("the test itself has failed")
         return 2
 

@@ -142,7 +142,7 @@ def resized(content: bytes, size: int) -> bytes:
     return content[:size].ljust(size, b"\0")
 
 
-def describe(got: Buffer, at: int, wanted: "set[bytes] | list[bytes]") -> str:
+def describe(got: Buffer, at: int, wanted: set[bytes] | list[bytes]) -> str:
     """Where bytes differ from the nearest of those that were possible."""
 
     def first(other: bytes) -> int:

@@ -42,7 +42,7 @@ MEMBERS = ((b"a",), (b"b",), (b"a", b"b"), (b"c", b"a", b"c"))
 class Call:
     tag: bytes
     write: KeyspaceWrite
-    context: "State"
+    context: State
     stamp: int  # by which last-writer-wins calls are ordered
     expires: int = NEVER  # the earliest expiry of its attempts
 

@@ -24,7 +24,7 @@ class Duration:
     cpu: float = 0
     elapsed: float = 0
 
-    def __add__(self, other: "Duration") -> "Duration":
+    def __add__(self, other: Duration) -> Duration:
         return Duration(self.cpu + other.cpu, self.elapsed + other.elapsed)
 
 

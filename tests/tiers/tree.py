@@ -48,7 +48,7 @@ def _change_times() -> dict[str, int]:
             continue
         try:
             times[name] = os.lstat(f"{ROOT}/{name}").st_ctime_ns
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue  # Git lists a deleted file until the deletion is staged.
     return times
 

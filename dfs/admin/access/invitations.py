@@ -47,7 +47,7 @@ class Invitation(NamedTuple):
         return f"{self.address.removeprefix('tcp://')}/{code.decode()}"
 
     @classmethod
-    def read(cls, text: str) -> "Invitation | None":
+    def read(cls, text: str) -> Invitation | None:
         """Parse an invitation. Return None for what may be an address. Raises `ConfigError`."""
         text = trim(text).strip("\"'`<>“”‘’")  # noqa: RUF001 - as mail and chat programs quote it
         address, slash, code = text.removeprefix("tcp://").rpartition("/")

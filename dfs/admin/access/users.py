@@ -33,7 +33,8 @@ from dfs.cluster.address import is_local
 from dfs.cluster.map import ClusterMap
 from dfs.errors import AlreadyExists, DfsError, InUse, InvalidArgument, NotFound, Unreachable
 from dfs.rpc import calls
-from dfs.wire.method import Method, RequestT, by_name
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method, by_name
 from dfs.wire.methods import auth_rpc
 
 _ID = 8  # bytes
@@ -281,7 +282,7 @@ async def request_credential(
     return await _certify_new_key(cluster, named, lambda public: (who, public), timeout)
 
 
-async def _certify_new_key(
+async def _certify_new_key[RequestT: WireTuple](
     cluster: Cluster,
     method: Method[RequestT, auth_rpc.AuthCertificatesReply],
     request_for: Callable[[bytes], RequestT],

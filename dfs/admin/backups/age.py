@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import cast
 
 import pyrage
 import trio
@@ -17,7 +18,7 @@ def normalize_recipients(texts: Sequence[str]) -> tuple[str, ...]:
     """Return distinct public keys in a fixed order. Raises `InvalidArgument`."""
     try:
         return tuple(sorted({str(pyrage.x25519.Recipient.from_str(t.strip())) for t in texts}))
-    except (pyrage.RecipientError, UnicodeError):
+    except pyrage.RecipientError, UnicodeError:
         raise InvalidArgument(  # The text is not shown, because it may be the secret key.
             "--encrypt-to needs an age public key, which begins with age1: `age-keygen -o FILE`"
             " creates a key pair, and `age-keygen -y FILE` prints its public key"
@@ -27,7 +28,7 @@ def normalize_recipients(texts: Sequence[str]) -> tuple[str, ...]:
 async def encrypt(data: bytes, recipients: Sequence[str]) -> bytes:
     """Return an age file that the secret key of any of the recipients can open."""
     keys = [pyrage.x25519.Recipient.from_str(text) for text in recipients]
-    return await trio.to_thread.run_sync(pyrage.encrypt, data, keys)
+    return cast("bytes", await trio.to_thread.run_sync(pyrage.encrypt, data, keys))
 
 
 class AgeIdentities:
@@ -58,12 +59,12 @@ class AgeIdentities:
     async def decrypt(self, data: bytes, what: str) -> bytes:
         """Decrypt and authenticate an age file. Raises `Corrupt`."""
         try:
-            return await trio.to_thread.run_sync(pyrage.decrypt, data, self._keys)
+            return cast("bytes", await trio.to_thread.run_sync(pyrage.decrypt, data, self._keys))
         except (pyrage.DecryptError, OSError) as e:
             raise Corrupt(f"{what} is damaged and cannot be decrypted: {e}") from e
 
 
-def _read_keys(file: Path) -> "list[pyrage.x25519.Identity]":
+def _read_keys(file: Path) -> list[pyrage.x25519.Identity]:
     text = usertext.decode(read_file(file), str(file))
     lines = (line.partition("#")[0].strip() for line in text.splitlines())
     problem = ConfigError(f"{file} is not an age identity file: give the file of `age-keygen -o`")

@@ -270,7 +270,7 @@ class CatalogWriter:
         self._step = 0
 
     @classmethod
-    async def begin(cls, store: ObjectStore, random: Random) -> "CatalogWriter":
+    async def begin(cls, store: ObjectStore, random: Random) -> CatalogWriter:
         """Begin a generation, which fences all earlier writers."""
         # If the catalog is lost, the names of the data folders still contain generations.
         names = [*(await store.list(CATALOG)).objects] or (await store.list(DATA)).folders

@@ -5,7 +5,6 @@ restore takes. No client can open the volume meanwhile.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 import trio
 
@@ -23,8 +22,6 @@ from dfs.errors import Corrupt, DfsError, NotFound
 from dfs.system.scratch import Scratch, ScratchMap, ScratchSet
 from dfs.volume.effects import PUT, Effect
 from dfs.volume.fsck.salvage import LOST_CHUNK
-
-T = TypeVar("T")
 
 
 class ChunkLoader:
@@ -82,7 +79,7 @@ class ChunkLoader:
         await self._put(StreamChunk(chunk_id, encoded))
 
 
-async def for_each(values: Iterable[T], work: Callable[[T], Awaitable[None]]) -> None:
+async def for_each[T](values: Iterable[T], work: Callable[[T], Awaitable[None]]) -> None:
     """Work on several values at a time, and raise the first error."""
     left = iter(values)
     errors = list[DfsError]()

@@ -13,7 +13,7 @@ Version 3 is that of a catalog with a partial backup, and version 4 of one with 
 import json
 from dataclasses import asdict, fields, is_dataclass
 from types import UnionType
-from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_origin
+from typing import TYPE_CHECKING, Any, get_args, get_origin
 
 from blake3 import blake3
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 
-T = TypeVar("T")
 VERSION, CLUSTER_VERSION, PARTIAL_VERSION, PAGED_VERSION = 1, 2, 3, 4
 ALL_VOLUMES = "*"
 CHECK_EVERY = 30 * 86400  # seconds, by default
@@ -37,7 +36,7 @@ _OPTIONAL = {
 }
 
 
-def encode(kind: str, value: "DataclassInstance") -> bytes:
+def encode(kind: str, value: DataclassInstance) -> bytes:
     """Encode a dataclass of strings, integers, tuples, optional values and other dataclasses."""
     content = asdict(
         value, dict_factory=lambda pairs: dict(p for p in pairs if p not in _OPTIONAL.items())
@@ -47,7 +46,7 @@ def encode(kind: str, value: "DataclassInstance") -> bytes:
     return json.dumps(envelope | {"content": content}, indent=1).encode() + b"\n"
 
 
-def decode(kind: str, cls: type[T], data: bytes, name: str) -> T:
+def decode[T](kind: str, cls: type[T], data: bytes, name: str) -> T:
     """Decode the document that errors call `name`. Raises `Corrupt` or `WrongVersion`."""
     try:
         envelope = json.loads(data)

@@ -129,7 +129,7 @@ class _ChainReader:
         self._readers[index].check_root(head.root)
         return head
 
-    async def send_all(self, groups: "trio.MemorySendChannel[_FrameGroup]") -> None:
+    async def send_all(self, groups: trio.MemorySendChannel[_FrameGroup]) -> None:
         for index in reversed(range(len(self._readers))):
             if index not in self._streams:
                 await self._open(index)
@@ -137,7 +137,7 @@ class _ChainReader:
 
 
 async def _send_groups(
-    stream: StreamReader, index: int, groups: "trio.MemorySendChannel[_FrameGroup]"
+    stream: StreamReader, index: int, groups: trio.MemorySendChannel[_FrameGroup]
 ) -> None:
     """Send the rest of a stream whose first header has been read."""
     place = PartPlace(index, 1)

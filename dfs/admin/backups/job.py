@@ -300,7 +300,7 @@ class _Job:
             reader = BackupReader(self.writer.store, backup, self.progress)
             await reader.verify_checksum()
             await reader.verify_spares()
-        except (Corrupt, NotFound):  # Resuming would fail in the same way for ever.
+        except Corrupt, NotFound:  # Resuming would fail in the same way for ever.
             await self._settle(self.catalog.chains, None)
             raise
         self.verified.add(backup.id)

@@ -6,7 +6,7 @@ they cannot undo a change to a policy. After each write, `backup-version` gets a
 """
 
 import re
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from math import inf
 
 import trio
@@ -94,9 +94,9 @@ class BackupPolicy:
         """Whether the policy covers all volumes and the cluster's own records."""
         return self.volume == documents.ALL_VOLUMES
 
-    def for_volume(self, name: str, volume_id: str) -> "DerivedPolicy":
+    def for_volume(self, name: str, volume_id: str) -> DerivedPolicy:
         """Apply a cluster policy to one volume."""
-        return DerivedPolicy(**asdict(self) | {"volume": name, "volume_id": volume_id})
+        return replace(DerivedPolicy(**asdict(self)), volume=name, volume_id=volume_id)
 
     def due_at(self, record: RunRecord) -> int:
         """Return the start of the first period that has no backup yet, in ns."""

@@ -50,7 +50,7 @@ async def load_catalog(
     """Read the catalog, or else rebuild it in memory. Raises as `read_catalog` without backups."""
     try:
         return await read_catalog(store)
-    except (Corrupt, NotFound, StoreFailed):
+    except Corrupt, NotFound, StoreFailed:
         rebuilt = await _rebuild(store, identities or AgeIdentities(), None)
         if not rebuilt.chains:
             raise
@@ -190,7 +190,7 @@ async def _cluster_chains(
         name, _, volume_id = folder.rpartition(".")
         try:
             backups = (await load_catalog(VolumeFolder(store, folder), identities)).backups
-        except (Corrupt, NotFound):  # It has no backups.
+        except Corrupt, NotFound:  # It has no backups.
             continue
         except StoreFailed:
             await store.list(VOLUMES)  # The failure of the whole store is no damage.

@@ -34,7 +34,7 @@ def _has_daemon(data: Path) -> bool:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except FileNotFoundError:
         return False
-    except (BlockingIOError, PermissionError):  # or this user could not change it anyway
+    except BlockingIOError, PermissionError:  # or this user could not change it anyway
         return True
     except OSError as e:
         raise ConfigError(f"cannot tell whether a daemon uses {data}: {e.strerror}") from e

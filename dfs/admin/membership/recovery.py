@@ -171,7 +171,7 @@ async def _answering(rpc: Rpc, cluster: ClusterMap) -> set[Daemon]:
     async def ask(number: int, role: str) -> None:
         try:
             await ping(rpc, cluster.node(number), role, timeout=LOST_TIMEOUT)
-        except (Unreachable, DeadlineExceeded, WrongCluster):
+        except Unreachable, DeadlineExceeded, WrongCluster:
             return
         except DfsError as e:
             raise ConfigError(

@@ -85,7 +85,7 @@ def _mount(request: BlockMountRequest, start: Callable[[Path, str, Path, list[st
             detach_failed_stack(request.target)
             with locked_target(check_mount_point(request.target)):
                 build(request.volume, point, request.target, request.options)
-        except (DfsError, KeyboardInterrupt):
+        except DfsError, KeyboardInterrupt:
             _end(point)
             raise
     return pid

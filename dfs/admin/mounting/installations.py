@@ -64,7 +64,7 @@ def _sees_this_installation(pid: int) -> bool:
     programs = Path(sys.executable).parent.resolve()
     try:
         return programs.samefile(f"/proc/{pid}/root{programs}")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 
@@ -93,5 +93,5 @@ def _install_hook(packages: Path, links: Path) -> None:
 def _names_a_running_process(name: str) -> bool:
     try:
         return upgrade_hook.identity(int(name.partition("-")[0])) == name.removesuffix(_STAGED)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

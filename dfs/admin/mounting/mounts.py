@@ -187,7 +187,7 @@ def upgrade_mount(where: Path) -> None:
     try:
         os.kill(supervisor, signal.SIGUSR1)  # asks it to replace its child
         _wait_for_successor(path, supervisor, servers)
-    except (DfsError, OSError):  # Ctrl-C undoes nothing, because the supervisor goes on.
+    except DfsError, OSError:  # Ctrl-C undoes nothing, because the supervisor goes on.
         if servers_of(supervisor) == servers:  # After a crash, its own release must replace it.
             undo_handover()
         raise

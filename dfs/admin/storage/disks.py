@@ -83,7 +83,7 @@ class AttachedDisk(NamedTuple):
 @contextlib.asynccontextmanager
 async def local_disks(
     file: Path, timeout: float, progress: Callable[[str], None]
-) -> AsyncIterator["LocalDisks"]:
+) -> AsyncIterator[LocalDisks]:
     """Connect to change this machine's disks. `timeout` limits each step that needs a quorum."""
     host = host_of(file)
     async with membership(file, timeout) as (cluster, members):

@@ -1,7 +1,7 @@
 """`dfs user key`, which manages the access keys for the gateways."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from dfs.admin.access.access_keys import AccessKeyStore
     from dfs.auth.access_keys import AccessKey
 
-T = TypeVar("T")
-
 
 @click.group(cls=CommandGroup)
 def key() -> None:
@@ -35,7 +33,7 @@ def key() -> None:
     """
 
 
-def _with_keys(cluster_path: str | None, work: Callable[["AccessKeyStore"], Awaitable[T]]) -> T:
+def _with_keys[T](cluster_path: str | None, work: Callable[[AccessKeyStore], Awaitable[T]]) -> T:
     from dfs.admin.access.access_keys import AccessKeyStore
     from dfs.client.diagnosis import reached
 
@@ -46,7 +44,7 @@ def _with_keys(cluster_path: str | None, work: Callable[["AccessKeyStore"], Awai
     return run_async(run)
 
 
-def _as_json(found: "AccessKey") -> JsonObject:
+def _as_json(found: AccessKey) -> JsonObject:
     return {"access_key_id": found.id, "user": found.user, "created": found.created}
 
 

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -23,7 +23,6 @@ from dfs.cli.display.progress_line import ProgressLine
 if TYPE_CHECKING:
     from dfs.admin.storage.disks import AttachedDisk, LocalDisks
 
-T = TypeVar("T")
 DISK_PATH = click.Path(path_type=Path, file_okay=False)
 allow_directory_option = click.option(
     "--allow-directory",
@@ -144,7 +143,7 @@ def remove(cluster_path: str | None, lost: bool, name: str) -> JsonObject:
     return {"name": name, "path": str(path)}
 
 
-def _run(cluster_path: str | None, title: str, work: Callable[["LocalDisks"], Awaitable[T]]) -> T:
+def _run[T](cluster_path: str | None, title: str, work: Callable[[LocalDisks], Awaitable[T]]) -> T:
     from dfs.admin.storage.disks import local_disks
 
     async def connected() -> T:
@@ -155,7 +154,7 @@ def _run(cluster_path: str | None, title: str, work: Callable[["LocalDisks"], Aw
         return run_async(connected)
 
 
-def _report(attached: "AttachedDisk") -> JsonObject:
+def _report(attached: AttachedDisk) -> JsonObject:
     name, path, address, weight = attached
     click.echo(printable(f"{name}: {path}, weight {weight:g}, at {address}"))
     return attached._asdict()

@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 
 import click
 import trio
@@ -28,7 +28,6 @@ from dfs.daemon.links.new_addresses import read_changes
 from dfs.errors import DfsError
 from dfs.volume.parameters import KEYSPACE
 
-T = TypeVar("T")
 TIMEOUT = 60.0  # seconds for each request; the daemon has only just restarted
 POLL = 0.2  # seconds
 SHOWN = 10  # incomplete states of a volume
@@ -67,7 +66,7 @@ def offer_complete_states(plan: RecoveryPlan, *, yes: bool) -> list[IncompleteVo
     return None if unchecked else offered
 
 
-async def _with_registry(plan: RecoveryPlan, work: Callable[[Registry], Awaitable[T]]) -> T:
+async def _with_registry[T](plan: RecoveryPlan, work: Callable[[Registry], Awaitable[T]]) -> T:
     directory = ClusterDir(plan.data)
     with trio.move_on_after(TIMEOUT):  # A survivor that has moved first puts that into the map.
         # The daemon is another process, so there is no event to wait for.

@@ -5,8 +5,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dfs.cli.common.invocation import F
-
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
@@ -19,7 +17,7 @@ TIME_SYNTAX = (
 )
 
 
-def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[CompletionItem]":
+def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """Complete the restore points of the volume that the command line names."""
     from dfs.cli.common.completion import restore_point_names
 
@@ -30,7 +28,7 @@ def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[
     return []
 
 
-def time_option(
+def time_option[F: Callable[..., object]](
     name: str, *, text: str = _HELP, syntax: str = TIME_SYNTAX, required: bool = False
 ) -> Callable[[F], F]:
     """Return a decorator that adds an option for a time or a snapshot name."""
@@ -43,4 +41,6 @@ def time_option(
     )
 
 
-at_option: Callable[[F], F] = time_option("--at")
+def at_option[F: Callable[..., object]](command: F) -> F:
+    """Add the option `--at` to a command."""
+    return time_option("--at")(command)

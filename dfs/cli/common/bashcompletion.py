@@ -50,7 +50,7 @@ class BashLineComplete(BashComplete):
         self._incomplete = "" if not words or line[-1].isspace() else words.pop()
         return words[1:], self._incomplete
 
-    def format_completion(self, item: "CompletionItem[str]") -> str:
+    def format_completion(self, item: CompletionItem[str]) -> str:
         """Format one suggestion for the script, escaped for the shell."""
         value = item.value
         if item.type == "plain" and ":" in os.environ.get("COMP_WORDBREAKS", ""):

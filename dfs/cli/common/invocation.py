@@ -10,7 +10,7 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, BinaryIO, Literal, TextIO, TypeVar, TypeVarTuple
+from typing import IO, TYPE_CHECKING, BinaryIO, Literal, TextIO
 
 import click
 
@@ -24,9 +24,6 @@ if TYPE_CHECKING:
     import trio
 
 
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
-F = TypeVar("F", bound=Callable[..., object])
 # A result that is only printed. A report that code reads is a `TypedDict`, which also fits here.
 JsonObject = Mapping[str, object]
 DEFAULT_TIMEOUT = 20.0  # seconds a command waits for a quorum, unless --timeout says otherwise
@@ -42,7 +39,7 @@ class Interrupted(Exception):
         self.number = number
 
 
-def cluster_option(command: F) -> F:
+def cluster_option[F: Callable[..., object]](command: F) -> F:
     """Add the option `--cluster` to a command."""
     return click.option(
         "--cluster",
@@ -54,7 +51,7 @@ def cluster_option(command: F) -> F:
     )(command)
 
 
-def json_option(command: F) -> F:
+def json_option[F: Callable[..., object]](command: F) -> F:
     """Add the option `--json` to a command."""
     return click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(
         command
@@ -125,7 +122,7 @@ def quorum_timeout() -> float:
     return chosen_timeout() or DEFAULT_TIMEOUT
 
 
-def run_async(fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
+def run_async[*Args, T](fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
     """Run an async function to completion; a group with one error is raised as that error.
 
     SIGINT and SIGTERM cancel the innermost `interruptible` block.  The command then cleans up and
@@ -188,7 +185,7 @@ def run_async(fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
         _scopes.reset(token)
 
 
-_scopes: "contextvars.ContextVar[list[trio.CancelScope]]" = contextvars.ContextVar("scopes")
+_scopes: contextvars.ContextVar[list[trio.CancelScope]] = contextvars.ContextVar("scopes")
 
 
 @contextlib.contextmanager

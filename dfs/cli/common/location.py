@@ -40,7 +40,7 @@ class VolumeLocation(NamedTuple):
         """The path for functions that ignore a trailing slash, which therefore becomes `/.`."""
         return (self / b".").path if self.directory else self.path
 
-    def __truediv__(self, name: bytes) -> "VolumeLocation":
+    def __truediv__(self, name: bytes) -> VolumeLocation:
         """The entry `name` of this directory."""
         return VolumeLocation(self.volume, self.path.rstrip(b"/") + b"/" + name, directory=False)
 
@@ -79,7 +79,7 @@ class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no gener
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
-    ) -> "list[CompletionItem]":
+    ) -> list[CompletionItem]:
         """Complete volume names and paths."""
         from dfs.cli.common.completion import locations
 

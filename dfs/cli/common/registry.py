@@ -1,6 +1,6 @@
 """Runs the work of a command on the registry of volumes, without slowing down `--help`."""
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dfs.cli.common.invocation import cluster_file, run_async
 
@@ -9,11 +9,9 @@ if TYPE_CHECKING:
 
     from dfs.client.registry import Registry
 
-T = TypeVar("T")
 
-
-def with_registry(
-    cluster_path: str | None, work: "Callable[[Registry], Awaitable[T]]", *, mode: str = "rw"
+def with_registry[T](
+    cluster_path: str | None, work: Callable[[Registry], Awaitable[T]], *, mode: str = "rw"
 ) -> T:
     """Connect to the chosen cluster, and run `work` to completion."""
     from dfs.cli.common.client import connect_registry

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -10,11 +10,10 @@ from dfs.base import durations
 from dfs.base.sizes import parse_bytes, parse_number
 from dfs.errors import InvalidArgument
 
-T = TypeVar("T")
 MAX_DURATION = 200 * durations.YEAR  # times are stored as 64 bits of nanoseconds
 
 
-def parse_value(parse: Callable[[str], T], text: str) -> T:
+def parse_value[T](parse: Callable[[str], T], text: str) -> T:
     """Call a parser, and turn its `InvalidArgument` into a usage error."""
     try:
         return parse(text)

@@ -149,7 +149,7 @@ class PutTransfer(_Transfer):
             is_file = descriptor is not None and os.path.isfile(descriptor)
             original = local_permissions(descriptor) if descriptor and is_file else None
 
-        async def pieces() -> AsyncGenerator[tuple[int, bytes], None]:
+        async def pieces() -> AsyncGenerator[tuple[int, bytes]]:
             nonlocal size
             with job.reading(b"standard input" if source == b"-" else source):
                 while data := await stream.next(PIECE - size % PIECE):

@@ -3,11 +3,11 @@
 import math
 import os
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypedDict, TypeVar, cast
+from typing import TYPE_CHECKING, TypedDict, cast
 
 import click
 
-from dfs.cli.common.invocation import F, chosen_zone, cluster_file, quorum_timeout, run_async
+from dfs.cli.common.invocation import chosen_zone, cluster_file, quorum_timeout, run_async
 from dfs.cli.common.units import duration
 from dfs.cli.keys.entries import key_text
 from dfs.cluster.keyspaces import LEVELS
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from dfs.client.keys.store import KeyStore
     from dfs.client.kv import Options
 
-T = TypeVar("T")
 _NUMBERS = {
     "n": "Number of replicas that take part (N).",
     "r": "Read quorum: the number of replies that a read needs (R).",
@@ -39,7 +38,7 @@ class QuorumFlags(TypedDict, total=False):
     eventual: bool
 
 
-def quorum_options(*names: str) -> Callable[[F], F]:
+def quorum_options[F: Callable[..., object]](*names: str) -> Callable[[F], F]:
     """Add --level, --eventual and the named quorum options to a command."""
 
     def add(command: F) -> F:
@@ -86,7 +85,7 @@ def argument_bytes(text: str, what: str, *, as_hex: bool) -> bytes:
         ) from e
 
 
-def chosen(options: QuorumFlags) -> "Options":
+def chosen(options: QuorumFlags) -> Options:
     """The options that the user has given."""
     given = {
         name: value for name, value in options.items() if value is not None and value is not False
@@ -98,7 +97,7 @@ def _lifetime(text: str) -> float:
     return duration(text) or math.inf
 
 
-def ttl_option(
+def ttl_option[F: Callable[..., object]](
     what: str, default: str = "as the keyspace", when: str = "after"
 ) -> Callable[[F], F]:
     """Add --ttl to a command that writes `what`."""
@@ -110,7 +109,7 @@ def ttl_option(
     )
 
 
-def with_store(cluster_path: str | None, work: Callable[["KeyStore"], Awaitable[T]]) -> T:
+def with_store[T](cluster_path: str | None, work: Callable[[KeyStore], Awaitable[T]]) -> T:
     """Connect, and run `work`. An error says if its write may still take effect."""
     from dfs.client.diagnosis import reached
     from dfs.client.keys.store import open_store

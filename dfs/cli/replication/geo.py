@@ -4,14 +4,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, TypedDict, TypeVar
+from typing import TYPE_CHECKING, TypedDict
 
 import click
 
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.common.completion import volume_names
 from dfs.cli.common.invocation import (
-    F,
     JsonObject,
     cluster_file,
     cluster_option,
@@ -31,8 +30,6 @@ from dfs.errors import ConfigError, Forbidden
 if TYPE_CHECKING:
     from dfs.client.registry import Registry
     from dfs.wire.geo_report import GeoReport
-
-T = TypeVar("T")
 
 
 volume_argument = click.argument("volume", shell_complete=volume_names)
@@ -81,7 +78,7 @@ class GeoStatusJson(TypedDict):
     peers: list[GeoPeerJson]
 
 
-def other_cluster_options(flag: str) -> Callable[[F], F]:
+def other_cluster_options[F: Callable[..., object]](flag: str) -> Callable[[F], F]:
     """Add the options that name the other end of a link."""
     cluster = click.option(
         flag,
@@ -101,8 +98,8 @@ def other_cluster_options(flag: str) -> Callable[[F], F]:
     return lambda command: cluster(volume(command))
 
 
-def with_both(
-    cluster_path: str | None, other_path: str, work: "Callable[[Registry, Registry], Awaitable[T]]"
+def with_both[T](
+    cluster_path: str | None, other_path: str, work: Callable[[Registry, Registry], Awaitable[T]]
 ) -> T:
     """Run `work` with the registries of this cluster and of the other one."""
     from dfs.cli.common.client import connect_registry
@@ -160,7 +157,7 @@ def wait(
     """Run `wait` for a number of the peers with a role, or for all of them."""
     from dfs.geo.control import wait_until_sent
 
-    async def work(volumes: "Registry") -> list[str]:
+    async def work(volumes: Registry) -> list[str]:
         with ProgressLine(f"replicating {volume}") as line:
             return await wait_until_sent(volumes, volume, role, peers, timeout, line.update)
 
@@ -186,7 +183,7 @@ def show_status(cluster_path: str | None, volume: str, *, as_json: bool) -> None
     """Run `status`, which exits with status 1 if replication has an error."""
     from dfs.geo.control import current_report
 
-    async def work(volumes: "Registry") -> GeoStatusJson:
+    async def work(volumes: Registry) -> GeoStatusJson:
         report = await current_report(volumes, volume)
         return _status(volume, report, volumes.cluster.clock.elapsed_ns())
 
@@ -201,7 +198,7 @@ def show_status(cluster_path: str | None, volume: str, *, as_json: bool) -> None
         click.get_current_context().exit(1)
 
 
-def _status(volume: str, report: "GeoReport", now: int) -> GeoStatusJson:
+def _status(volume: str, report: GeoReport, now: int) -> GeoStatusJson:
     from dfs.wire.geo_report import MIRROR, SITE, SOURCE
 
     own = report.site

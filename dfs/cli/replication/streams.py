@@ -25,7 +25,7 @@ READ_BYTES = 256 << 10  # bytes read at once
 
 
 @contextmanager
-def open_input(name: str) -> "Iterator[BackupInput | BucketStream]":
+def open_input(name: str) -> Iterator[BackupInput | BucketStream]:
     """Open the input that `-i` names."""
     if name.startswith(SCHEME):
         yield BucketStream(name)
@@ -63,7 +63,7 @@ class BackupInput:
         with suppress(OSError):  # the input is not a pipe
             fcntl(self._file.fileno(), F_SETPIPE_SZ, PIPE)
 
-    def __enter__(self) -> "BackupInput":
+    def __enter__(self) -> BackupInput:
         return self
 
     def __exit__(self, *_: object) -> None:

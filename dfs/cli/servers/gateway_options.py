@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 
 import click
 
-from dfs.cli.common.invocation import F, Interrupted, interruptible, quorum_timeout, run_async
+from dfs.cli.common.invocation import Interrupted, interruptible, quorum_timeout, run_async
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -39,12 +39,14 @@ class ListenFields(_PlainListenOptions):
 
     host: str
     port: int
-    tls: "SSLContext | None"
+    tls: SSLContext | None
     metrics: tuple[str, int] | None
     timeout: float
 
 
-def gateway_options(port: int, audited: str, overloaded: str) -> Callable[[F], F]:
+def gateway_options[F: Callable[..., object]](
+    port: int, audited: str, overloaded: str
+) -> Callable[[F], F]:
     """Add the options. The help says what is `audited`, and the answer when `overloaded`."""
     options = (
         click.option(

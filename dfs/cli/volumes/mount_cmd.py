@@ -13,7 +13,6 @@ from dfs.base.formatting import local_time, printable
 from dfs.cli.common.at import time_option
 from dfs.cli.common.completion import volumes_and_locations
 from dfs.cli.common.invocation import (
-    F,
     JsonObject,
     chosen_timeout,
     cluster_file,
@@ -44,8 +43,8 @@ if TYPE_CHECKING:
 
 class _FoundVolume(NamedTuple):
     volume_id: bytes
-    state: "State | None"  # for `--at`
-    block: "BlockVolumeSpec | None"
+    state: State | None  # for `--at`
+    block: BlockVolumeSpec | None
 
 
 class _MountValues(TypedDict):
@@ -69,7 +68,7 @@ def _check(option: MountOptionSpec, _ctx: click.Context, _param: object, value: 
     return value
 
 
-def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
+def _click_option[F: Callable[..., object]](option: MountOptionSpec) -> Callable[[F], F]:
     if option.name == "at":
         return time_option("--at", text=option.help)
     text = option.help_with_default + (f" [env: {option.variable}]" if option.variable else "")
@@ -95,13 +94,13 @@ def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
     )
 
 
-def _mount_options(command: F) -> F:
+def _mount_options[F: Callable[..., object]](command: F) -> F:
     for option in reversed(MOUNT_OPTIONS):
         command = _click_option(option)(command)
     return command
 
 
-def disk_cache_options(command: F) -> F:
+def disk_cache_options[F: Callable[..., object]](command: F) -> F:
     """Add --cache-dir and --cache-size to another command."""
     for option in reversed(DISK_CACHE_OPTIONS):
         command = _click_option(option)(command)

@@ -5,14 +5,13 @@ from collections.abc import Callable
 import click
 
 from dfs.base.ids import Scheme
-from dfs.cli.common.invocation import F
 from dfs.cli.common.units import parse_value
 from dfs.volume.block import DEFAULT_FS_TYPE, FS_TYPES
 from dfs.volume.parameters import PARAMETERS
 from dfs.volume.redundancy import parse_scheme
 
 
-def _option(key: str, metavar: str) -> Callable[[F], F]:
+def _option[F: Callable[..., object]](key: str, metavar: str) -> Callable[[F], F]:
     row = PARAMETERS[key]
 
     def parse(_ctx: click.Context, _option: click.Parameter, text: str | None) -> object:
@@ -22,12 +21,12 @@ def _option(key: str, metavar: str) -> Callable[[F], F]:
     return click.option(row.flag, callback=parse, metavar=metavar, help=text)
 
 
-def quota_options(command: F) -> F:
+def quota_options[F: Callable[..., object]](command: F) -> F:
     """Add `--quota-bytes` and `--quota-files`, the limits of a volume, to a command."""
     return _option("quota_bytes", "SIZE")(_option("quota_inodes", "N")(command))
 
 
-def block_options(command: F) -> F:
+def block_options[F: Callable[..., object]](command: F) -> F:
     """Add `--block` and `--fs-type`, which make a block volume, to a command."""
 
     def parse(_ctx: click.Context, _option: click.Parameter, text: str | None) -> object:

@@ -29,7 +29,7 @@ class ObjectRange(NamedTuple):
     start: int
     end: int
 
-    def split(self, size: int) -> list["ObjectRange"]:
+    def split(self, size: int) -> list[ObjectRange]:
         """Divide it into ranges of at most `size` bytes."""
         starts = range(self.start, self.end, size)
         return [ObjectRange(self.name, at, min(at + size, self.end)) for at in starts]

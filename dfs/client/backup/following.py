@@ -28,7 +28,7 @@ class SourceSettings(NamedTuple):
     seq: int
 
     @classmethod
-    def of(cls, head: StreamHead) -> "SourceSettings | None":
+    def of(cls, head: StreamHead) -> SourceSettings | None:
         """Return the settings in a stream's header, if it has any. Raises `InvalidArgument`."""
         if SETTINGS_KEY not in head.params:
             return None
@@ -72,7 +72,7 @@ class ReceiveRecord(NamedTuple):
     sent: tuple[VolumeSettings, ...] = ()
 
     @classmethod
-    def of(cls, params: VolumeParams) -> "ReceiveRecord":
+    def of(cls, params: VolumeParams) -> ReceiveRecord:
         """The record of a volume; empty if it has received nothing, or only from 0.2."""
         found = params.get(RECEIVED, {})
         record = cls(**{name: found[name] for name in cls._fields if name in found})
@@ -87,13 +87,13 @@ class ReceiveRecord(NamedTuple):
         starts_there = head.base == self.root and head.base_snapshot in ("", self.snapshot)
         return head.time < self.time and not starts_there
 
-    def with_state(self, head: StreamHead, snapshot: str) -> "ReceiveRecord":
+    def with_state(self, head: StreamHead, snapshot: str) -> ReceiveRecord:
         """The record after the state of a stream has arrived under the name `snapshot`."""
         return self._replace(snapshot=snapshot, root=head.root, time=head.time)
 
     def with_source_settings(
         self, offer: SourceSettings | None, base: VolumeSettings, new: VolumeSettings
-    ) -> "ReceiveRecord":
+    ) -> ReceiveRecord:
         """The record after a stream has arrived whose trees hold the settings `base` and `new`."""
         sent = self.sent or (base,)
         if offer is None:  # an older sender: only a change between the two trees is news
@@ -106,7 +106,7 @@ class ReceiveRecord(NamedTuple):
         """Return the new settings of a copy whose current settings are `present`."""
         return _merged(present, self.sent, self.sent[-1]) if self.sent else present
 
-    def applied(self) -> "ReceiveRecord":
+    def applied(self) -> ReceiveRecord:
         """The record after the volume has taken the newest settings."""
         return self._replace(sent=self.sent[-1:])
 

@@ -103,7 +103,7 @@ class PartEnd(NamedTuple):
         return _END.pack(self.last, self.chunks, self.items, len(self.key), self.key)
 
     @classmethod
-    def decode(cls, body: Buffer) -> "PartEnd":
+    def decode(cls, body: Buffer) -> PartEnd:
         """Parse the body of the frame; raises `Corrupt`."""
         if len(body) != _END.size:
             raise Corrupt(f"an end frame of {len(body)} bytes")
@@ -111,7 +111,7 @@ class PartEnd(NamedTuple):
         return cls(last, chunk_count, item_count, key[:length])
 
     @classmethod
-    def of_tail(cls, tail: bytes) -> "PartEnd | None":
+    def of_tail(cls, tail: bytes) -> PartEnd | None:
         """Parse the last `TAIL` bytes of a file. Return None if no part ends there."""
         if len(tail) < TAIL or not tail.startswith(FRAME.pack(_END.size, END)):
             return None

@@ -151,7 +151,7 @@ class StreamReceiver:
 
     # ------------------------------------------------------------------------------------ reading
 
-    async def _read(self, groups: "trio.MemorySendChannel[_Group]", nursery: trio.Nursery) -> None:
+    async def _read(self, groups: trio.MemorySendChannel[_Group], nursery: trio.Nursery) -> None:
         cap = trio.CapacityLimiter(PUTS)
         puts: list[trio.Event] = []
         while True:
@@ -184,7 +184,7 @@ class StreamReceiver:
     # --------------------------------------------------------------------------------- committing
 
     async def _commit_all(
-        self, head: StreamHead, ready: "trio.MemoryReceiveChannel[_Group]", scope: trio.CancelScope
+        self, head: StreamHead, ready: trio.MemoryReceiveChannel[_Group], scope: trio.CancelScope
     ) -> None:
         try:
             async for group in ready:

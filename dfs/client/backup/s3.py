@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 
 import trio
 
@@ -33,7 +33,6 @@ from dfs.errors import (
 from dfs.system import inputs, usertext
 from dfs.system.extras import extra_advice
 
-T = TypeVar("T")
 SCHEME = "s3://"
 INSTANCE_CREDENTIALS = "DFS_S3_INSTANCE_CREDENTIALS"
 RETRIES = 8  # with exponential backoff, after a server or connection error
@@ -190,7 +189,7 @@ class BucketStore:
         if names:
             await self._run(folder, lambda: self._bucket.delete([f"{folder}/{n}" for n in names]))
 
-    async def _run(self, name: str, work: Callable[[], T]) -> T:
+    async def _run[T](self, name: str, work: Callable[[], T]) -> T:
         where = f"{self.location}/{name}"
         try:
             return await run_blocking(where, work)

@@ -122,7 +122,7 @@ def chunks_in(part: bytes) -> Iterator[StreamChunk]:
             header = chunks.ChunkHeader.parse(view[at:])
             encoded = view[at : at + header.size + header.stored_size]
             chunks.verify(encoded, chunk_id)
-        except (DfsError, struct.error):
+        except DfsError, struct.error:
             at += 1
         else:
             yield StreamChunk(chunk_id, encoded)

@@ -163,7 +163,7 @@ class StreamSender:
             raise error
         return self.sent
 
-    async def _write(self, head: StreamHead, ahead: "trio.MemoryReceiveChannel[_Piece]") -> None:
+    async def _write(self, head: StreamHead, ahead: trio.MemoryReceiveChannel[_Piece]) -> None:
         writer = StreamWriter()
         sink = self._sink
         sent = self.sent
@@ -237,7 +237,7 @@ class StreamSender:
     # ------------------------------------------------------------------------------------ reading
 
     async def _produce(
-        self, head: StreamHead, pieces: "trio.MemorySendChannel[_Piece]", nursery: trio.Nursery
+        self, head: StreamHead, pieces: trio.MemorySendChannel[_Piece], nursery: trio.Nursery
     ) -> None:
         """Send all pieces into the channel in order. An error is sent as the last piece."""
         with pieces, closing(self._known):

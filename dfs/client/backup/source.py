@@ -38,7 +38,7 @@ class ResumeToken(NamedTuple):
         return f"{self.root.hex()}-{self.key.hex()}"
 
     @classmethod
-    def parse(cls, text: str) -> "ResumeToken | None":
+    def parse(cls, text: str) -> ResumeToken | None:
         """Parse the text form. Return None for an empty text. Raises `InvalidArgument`."""
         if not text.strip():
             return None

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar, TypeVarTuple
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -20,8 +20,6 @@ from dfs.errors import DeadlineExceeded, DiskFull, NotFound, StoreFailed
 from dfs.system import inputs
 from dfs.system.durable import make_directory, replacing
 
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
 PARTIAL = ".partial"  # the suffix of a file that is being written
 TIMEOUT = 900.0  # seconds for one operation, which moves at most one part
 SECTORS = 4096  # bytes that are read at a time from a file that has bad ones
@@ -76,7 +74,7 @@ class ObjectStore(Protocol):
         ...
 
 
-async def run_blocking(where: str, work: Callable[[*Args], T], *args: *Args) -> T:
+async def run_blocking[*Args, T](where: str, work: Callable[[*Args], T], *args: *Args) -> T:
     """Run a store operation in a thread, which is abandoned if the storage hangs."""
     with trio.move_on_after(TIMEOUT):
         return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True)
@@ -126,7 +124,7 @@ class DirectoryStore:
         """See `ObjectStore`."""
         await self._run(_delete, folder, names)
 
-    async def _run(self, work: Callable[[Path, *Args], T], name: str, *args: *Args) -> T:
+    async def _run[*Args, T](self, work: Callable[[Path, *Args], T], name: str, *args: *Args) -> T:
         path = self._root / name
         try:
             return await run_blocking(str(path), work, path, *args)

@@ -47,7 +47,7 @@ class _CounterReading(NamedTuple):
     time: float
     counters: dict[str, int]  # by address; late replies are added
 
-    def bytes_since(self, earlier: "_CounterReading") -> int:
+    def bytes_since(self, earlier: _CounterReading) -> int:
         """The bytes of programs. A restart resets a server's counter."""
         known = self.counters.keys() & earlier.counters.keys()
         return sum(max(0, self.counters[address] - earlier.counters[address]) for address in known)

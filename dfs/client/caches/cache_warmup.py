@@ -77,7 +77,7 @@ async def warm_up(
                 on_error(file, e)
 
 
-async def _ranges_of_file(fs: FileSystem, attr: Attr) -> AsyncGenerator[ChunkRange, None]:
+async def _ranges_of_file(fs: FileSystem, attr: Attr) -> AsyncGenerator[ChunkRange]:
     def page(start: int, txn: Txn) -> list[extents.Extent]:
         return next_extents(txn, attr.ino, start, attr.size, PAGE)
 

@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable, Container
 from functools import partial
 from math import inf
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -48,7 +48,6 @@ from dfs.rpc.client import first_error
 
 log = logging.getLogger(__name__)
 
-LaneT = TypeVar("LaneT", bound=PageLane)
 
 MAX_LANES = 3  # to one disk, which gets as many parallel reads from the general path
 PAUSE = 2.0  # seconds without a new lane to a server after trouble
@@ -57,7 +56,7 @@ ROUTE_LIFETIME = 2.0  # seconds after which the replicas of a chunk are ranked a
 _OPEN = LaneState.OPEN  # An enum member is slow to look up.
 
 
-class _LaneGroup(Generic[LaneT]):
+class _LaneGroup[LaneT: PageLane]:
     """The lanes to one server, or to its disk."""
 
     def __init__(self, node: int, make: Callable[[], LaneT]) -> None:
@@ -216,7 +215,7 @@ class PageFetcher:
         group = self._disks[node] = _LaneGroup(node, make)
         return group
 
-    def _choose(self, group: _LaneGroup[LaneT]) -> LaneT | None:
+    def _choose[LaneT: PageLane](self, group: _LaneGroup[LaneT]) -> LaneT | None:
         """Return the least busy lane, and open another for later reads if none is free."""
         best = None
         least = MAX_PENDING
@@ -234,7 +233,7 @@ class PageFetcher:
             self.nursery.start_soon(self._run_lane, group, group.lanes[-1])
         return best
 
-    async def _run_lane(self, group: _LaneGroup[LaneT], lane: LaneT) -> None:
+    async def _run_lane[LaneT: PageLane](self, group: _LaneGroup[LaneT], lane: LaneT) -> None:
         try:
             await lane.run()
         except* Exception as errors:
@@ -244,7 +243,7 @@ class PageFetcher:
             await lane.wait_closed()
         group.lanes.remove(lane)
 
-    def _note_trouble(self, group: _LaneGroup[LaneT], error: Exception) -> None:
+    def _note_trouble[LaneT: PageLane](self, group: _LaneGroup[LaneT], error: Exception) -> None:
         if isinstance(error, DfsError | OSError):
             log.debug("a lane to node %d has ended: %s", group.node, error)
         else:

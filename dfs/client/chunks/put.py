@@ -55,7 +55,7 @@ class PutSender(Protocol):
         """The optional arguments of `chunk.put`."""
 
     def sent(self, node: int, size: int) -> None: ...  # noqa: D102 - see the implementation
-    def put_ended(self, put: "ChunkPut") -> None: ...  # noqa: D102 - see the implementation
+    def put_ended(self, put: ChunkPut) -> None: ...  # noqa: D102 - see the implementation
 
 
 class ChunkPut:

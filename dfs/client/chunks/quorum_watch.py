@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -29,7 +29,6 @@ from dfs.errors import DeadlineExceeded, DfsError, NoQuorum, Unreachable
 from dfs.rpc import calls
 from dfs.wire.methods import chunk_rpc
 
-T = TypeVar("T")
 # In seconds:
 FIRST_PROBE = 4  # until the replicas are probed; later probes also go to all stand-ins
 PROBE_INTERVAL = 2
@@ -91,7 +90,7 @@ class QuorumWatch:
                 await trio.sleep(1)
             self._search = None
 
-    async def limit(self, chunk_id: bytes, write: Callable[[], Awaitable[T]]) -> T:
+    async def limit[T](self, chunk_id: bytes, write: Callable[[], Awaitable[T]]) -> T:
         """Run a write that needs a replicated chunk's quorum, or cancel it and raise `NoQuorum`."""
         if self._has_work is None:
             return await write()

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from statistics import median
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
 import trio
 
@@ -15,7 +15,8 @@ from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer
 from dfs.errors import DfsError, NotFound, StaleEpoch
 from dfs.rpc.peers import PeerRecords, ServedRead
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 
 HEAD_START = 0.2  # seconds before a request that moves is hedged, or any for which k are needed
 OVERLOADED = 2.0  # seconds at the disk, beyond which a server gets hedges only reluctantly
@@ -34,7 +35,7 @@ class FragmentDetour(NamedTuple):
     on_wide_search: Callable[[], None]  # all servers are asked, since the detour did not help
 
 
-class ReadRace(Generic[RequestT, ReplyT]):
+class ReadRace[RequestT: WireTuple, ReplyT: WireTuple]:
     """Sends one request to servers, collects their answers, and records how they performed.
 
     Silence alone does not tell one hung disk from disks that have all become slow. In the second

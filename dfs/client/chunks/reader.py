@@ -21,7 +21,7 @@ from contextvars import ContextVar
 from functools import partial
 from itertools import pairwise
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -58,7 +58,6 @@ from dfs.wire.methods.chunk_rpc import ChunkGetReply, ChunkGetRequest, ChunkRepo
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
 
-T = TypeVar("T")
 
 PIECE_TIME = 0.125  # seconds of the link that one request asks for
 MIN_PIECE = 256 << 10  # bytes
@@ -205,7 +204,7 @@ class ChunkReader:
         self._bytes += len(data)
         return data
 
-    async def fetch(
+    async def fetch[T](
         self,
         chunk_id: bytes,
         first: int,
@@ -223,7 +222,7 @@ class ChunkReader:
         most = chunks.MAX_CHUNK if count < 0 else min(count * chunks.BLOCK, chunks.MAX_CHUNK)
         return await self._fetch(request, most, verified, everywhere=everywhere, detour=detour)
 
-    async def _fetch(
+    async def _fetch[T](
         self,
         request: ChunkGetRequest,
         most: int,
@@ -257,7 +256,7 @@ class ChunkReader:
         self._reads += 1
         return data
 
-    async def _search(
+    async def _search[T](
         self,
         race: ReadRace[ChunkGetRequest, ChunkGetReply],
         chunk_id: bytes,

@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from dfs.base.clock import Clock
 from dfs.base.codec import Buffer
@@ -14,8 +13,6 @@ from dfs.client.chunks.waiting import WaitingChunkStore, without_waiting
 from dfs.errors import DfsError, DiskFull
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 async def renew_chunks(
@@ -42,7 +39,7 @@ async def renew_chunks(
         else partial(prepare_again, store)
     )
 
-    async def unless_lost(chunk_id: bytes, read: Awaitable[T]) -> T | None:
+    async def unless_lost[T](chunk_id: bytes, read: Awaitable[T]) -> T | None:
         try:
             return await read
         except DfsError as e:

@@ -87,7 +87,7 @@ class ChunkLocation:
         node: int,
         position: tuple[int, ...],
         file: Descriptor,
-        sealer: "Sealer | None",
+        sealer: Sealer | None,
     ) -> None:
         self.chunk_id = chunk_id
         self.node = node
@@ -336,7 +336,7 @@ class ShortCircuitReader:
                 timeout=LOCATE_TIMEOUT,
             )
             (found,) = reply.places
-        except (DfsError, ValueError, TypeError):
+        except DfsError, ValueError, TypeError:
             self._disconnect(server, RECONNECT_DELAY)
             return None
         if reply.run != server.run_id:  # it has restarted, perhaps on another directory
@@ -392,7 +392,7 @@ class ShortCircuitReader:
             if door.machine != self._machine:
                 return
             socket = await DescriptorClient.connect(door.socket, door.token, path=door.path or "")
-        except (DfsError, ValueError, TypeError):
+        except DfsError, ValueError, TypeError:
             if server.run_id:  # It was local before, and is probably restarting.
                 server.retry_at = self._clock.monotonic() + RECONNECT_DELAY
             return  # too old, unreachable, or in another network namespace

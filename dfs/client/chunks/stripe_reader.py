@@ -92,7 +92,7 @@ class StripeReader:
         plain: Buffer = await self._offload(decode)
         return plain
 
-    async def _run(self, search: "_Search") -> None:
+    async def _run(self, search: _Search) -> None:
         """Request fragments until the search is complete, or raise."""
         servers = chunk_replicas.replicas_of(self._get_map(), search.stripe_id)
         avoided = [*map(self._avoids, servers)]
@@ -113,7 +113,7 @@ class StripeReader:
     def _avoids(self, node: int) -> bool:
         return self._peers.avoids(CHUNK, node) or self._reader.short_circuit.is_hung(node)
 
-    async def _request(self, search: "_Search", index: int, detour: FragmentDetour | None) -> None:
+    async def _request(self, search: _Search, index: int, detour: FragmentDetour | None) -> None:
         """Request one fragment: first from its homes, and the second time from all servers."""
         again = index in search.errors
         try:

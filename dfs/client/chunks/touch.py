@@ -20,7 +20,8 @@ from dfs.env import Buffer, Rpc
 from dfs.errors import DfsError, UnknownMethod
 from dfs.rpc import calls
 from dfs.rpc.peers import peers_of
-from dfs.wire.method import Method, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import chunk_rpc
 from dfs.wire.methods.chunk_rpc import ChunkReuseRequest, ChunkTouchReply, ChunkTouchRequest
 
@@ -78,7 +79,9 @@ class ChunkTouch:
             else:
                 self._answered(node, answer)
 
-        def send(method: "Method[RequestT, ChunkTouchReply]", request: RequestT) -> None:
+        def send[RequestT: WireTuple](
+            method: Method[RequestT, ChunkTouchReply], request: RequestT
+        ) -> None:
             calls.call_with_callback(
                 self._rpc,
                 cluster.address(CHUNK, node),

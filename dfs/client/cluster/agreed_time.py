@@ -60,7 +60,7 @@ class AgreedTime(NamedTuple):
     bound: int  # The true time is not later; see `dfs.volume.dates`.
 
     @classmethod
-    def of(cls, median: MedianOffsets, reading: Reading | None, local: int) -> "AgreedTime":
+    def of(cls, median: MedianOffsets, reading: Reading | None, local: int) -> AgreedTime:
         """Combine the nodes' clocks with the retention clock of the local time `local`."""
         if reading is not None and local + median.high < reading.retention - TOLERANCE:
             return cls(reading.retention - local, reading.retention - local + MARGIN)

@@ -15,7 +15,7 @@ Checks of a damaged volume cannot trust an inode's directory, and use `dfs.volum
 
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import aclosing
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from dfs.base.ids import ROOT_INO
 from dfs.errors import NotFound
@@ -27,8 +27,6 @@ from dfs.volume.fsck.inode_names import Link, climb
 from dfs.volume.items import EntryRecord, Inode
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import Txn
-
-T = TypeVar("T")
 
 PAGE = 256  # entries per scan of `InodePaths`
 _NO_PLACE = (0, b"")  # No directory has inode number 0.
@@ -47,7 +45,7 @@ class ReadableState(Protocol):
 class ReadState(Protocol):
     """A function like `Session.read`."""
 
-    async def __call__(self, op: Callable[[ReadableState], T], /) -> T:
+    async def __call__[T](self, op: Callable[[ReadableState], T], /) -> T:
         """Run `op`, and fetch the tree nodes that it needs."""
 
 
@@ -68,7 +66,7 @@ class PathSearch:
     async def _page(self, group: bytes, after: bytes) -> list[tuple[bytes, bytes]]:
         return await self._read(lambda state: state.scan(group, after, self._page_size))
 
-    async def entries(self, parent: int) -> AsyncGenerator[list[EntryRecord], None]:
+    async def entries(self, parent: int) -> AsyncGenerator[list[EntryRecord]]:
         """Yield the entries of a directory, one page at a time."""
         group = items.group(parent, items.ENTRY)
         after = b""

@@ -14,7 +14,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -26,7 +26,6 @@ from dfs.volume import items
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 SCAN_DELAY = 5.0  # seconds between the end of another session and the scan for its orphans
 BATCH_DELAY = 1.0  # seconds to collect orphans; by then other sessions have seen the unlink
@@ -237,7 +236,7 @@ class OrphanPurger:
             await self.scan()  # other mounts briefly pin an unlinked file, and `purge` untracks it
         return True
 
-    async def retry_on_quota(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def retry_on_quota[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work`, and run it once more if it fails and `free_quota` succeeds."""
         try:
             return await work()

@@ -136,7 +136,7 @@ class RangeOperations:
             await self._files.truncator.edit(file, change, check)
 
     async def overwrite_if_untouched(
-        self, file: OpenFile, offset: int, data: "Buffer", is_untouched: Callable[[Txn], bool]
+        self, file: OpenFile, offset: int, data: Buffer, is_untouched: Callable[[Txn], bool]
     ) -> bool:
         """Commit `data` if its range `is_untouched`, and return whether that has happened.
 
@@ -155,7 +155,7 @@ class RangeOperations:
 
         try:
             await self._files.truncator.edit(file, change, lambda: None, oldest)
-        except (_Touched, Outdated):  # A GC cycle may have deleted the chunk.
+        except _Touched, Outdated:  # A GC cycle may have deleted the chunk.
             return False
         return True
 

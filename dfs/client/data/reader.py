@@ -135,7 +135,7 @@ class FileReader:
                 if length == size:  # Most small files have one extent, which needs no scan.
                     return None if is_chunk else bytes(content)
             found = scan_extents(txn, file.ino, 0, LOOKAHEAD)
-        except (Missing, DfsError):  # a normal read fetches the tree node or reports the error
+        except Missing, DfsError:  # a normal read fetches the tree node or reports the error
             return None
         file.size = size
         file.cached_extents = (0, LOOKAHEAD, found)
@@ -173,7 +173,7 @@ class FileReader:
         if known is None:
             try:
                 size, known = _look_up(file, start, end, True, LocalTxn(self._session.view))
-            except (Missing, DfsError):  # `read` fetches the tree node or reports the error.
+            except Missing, DfsError:  # `read` fetches the tree node or reports the error.
                 return None
             _remember(file, size, known, end)
         return _select(known, start, end)

@@ -3,7 +3,7 @@
 import errno
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TypeVar, TypeVarTuple, cast
+from typing import cast
 
 import trio
 
@@ -12,8 +12,6 @@ from dfs.system.scheduling.future import ResultWaiter
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Args = TypeVarTuple("Args")
 _STOPPED = "the file system has stopped"
 
 
@@ -28,7 +26,7 @@ class WaitingCaller(ResultWaiter[tuple[object, Exception | None]]):
             raise FsError("the caller was cancelled", errno.EINTR)
 
 
-Work = Callable[[WaitingCaller], Awaitable[T]]
+type Work[T] = Callable[[WaitingCaller], Awaitable[T]]
 
 
 class BackgroundTasks:
@@ -41,13 +39,13 @@ class BackgroundTasks:
         """Start all further tasks in this nursery."""
         self._nursery = nursery
 
-    def start_soon(self, function: Callable[[*Args], Awaitable[None]], *args: *Args) -> None:
+    def start_soon[*Args](self, function: Callable[[*Args], Awaitable[None]], *args: *Args) -> None:
         """Start a task that outlives the request that needs it."""
         if self._nursery is None:
             raise RuntimeError("Files.run is not running")
         self._nursery.start_soon(function, *args)
 
-    async def run_for_caller(self, work: Work[T], then: Callable[[], None] | None = None) -> T:
+    async def run_for_caller[T](self, work: Work[T], then: Callable[[], None] | None = None) -> T:
         """Run `work` in a task, and return its result. A cancellation ends only the wait.
 
         `then` is called when the work has ended, or cannot start. Raises `FsError` EIO if the file

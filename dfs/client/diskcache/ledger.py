@@ -42,7 +42,7 @@ class CacheLedger:
         return body + blake3(body).digest()
 
     @classmethod
-    def decode(cls, data: bytes, boot: bytes) -> "CacheLedger | None":
+    def decode(cls, data: bytes, boot: bytes) -> CacheLedger | None:
         """Parse the file's content; returns None if it is empty or damaged."""
         body = data[: _BODY.size]
         digest = data[_BODY.size :]

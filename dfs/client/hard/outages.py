@@ -12,7 +12,6 @@ import logging
 from collections.abc import Awaitable, Callable
 from itertools import count
 from math import inf
-from typing import TypeVar
 
 import trio
 
@@ -30,7 +29,6 @@ from dfs.errors import (
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 DEADLINE = 30.0  # seconds until an operation fails with EIO, unless the session is hard
 # These errors prove nothing about the data, unlike `NotFound`, which every server has confirmed.
 OUTAGE_ERRORS = (NoQuorum, Unreachable, DeadlineExceeded, Busy, StaleEpoch, NotHome)
@@ -65,7 +63,7 @@ class OutageRetrier:
         suspects = self._running if moved_at < since else self._repeated
         return any(self._running[scope] < since for scope in suspects)
 
-    async def call(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def call[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `request`, or raise its first error that is not an outage."""
         if not self._hard:
             return await request()
@@ -78,7 +76,7 @@ class OutageRetrier:
                 self._repeated.discard(scope)
         raise FsError("the client has stopped waiting for the cluster", errno.EIO)
 
-    async def _repeat(self, request: Callable[[], Awaitable[T]], scope: trio.CancelScope) -> T:
+    async def _repeat[T](self, request: Callable[[], Awaitable[T]], scope: trio.CancelScope) -> T:
         attempts = count()
         corrupt = count(1)
         while True:
@@ -95,7 +93,7 @@ class OutageRetrier:
                     log.warning("waiting for the cluster: %s", e)
             await trio.sleep(backoff(next(attempts), *PAUSE))
 
-    def until(self, deadline: float) -> "DeadlineRetrier":
+    def until(self, deadline: float) -> DeadlineRetrier:
         """Return a retrier for the same session that gives up after this many seconds."""
         return DeadlineRetrier(deadline, self._check)
 
@@ -119,7 +117,7 @@ class DeadlineRetrier:
         self._outage_began = 0.0
         self._failed_at = -inf  # the latest failure, unless a success has followed
 
-    async def call(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def call[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `request`, or raise the error of its last attempt."""
         attempts = count()
         give_up = inf

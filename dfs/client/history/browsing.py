@@ -12,7 +12,7 @@ all others, and refuses changes to these.
 
 import errno
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import TypeVar, Unpack
+from typing import Unpack
 
 import trio
 
@@ -34,7 +34,6 @@ from dfs.errors import FsError
 from dfs.volume.grants.locks import RangeLock
 from dfs.volume.items import DIR, FIRST_HASH, Inode, inode_key
 
-T = TypeVar("T")
 NAME = b".snapshots"
 TOP = HISTORY_INO  # its inode number
 
@@ -82,7 +81,7 @@ class BrowsingFileSystem(FileSystem):
         attr.ino = self.numbers.of(place._replace(ino=attr.ino))
         return attr
 
-    async def _at(self, ino: int, work: Callable[[FileSystem, int], Awaitable[T]]) -> T:
+    async def _at[T](self, ino: int, work: Callable[[FileSystem, int], Awaitable[T]]) -> T:
         """Run `work` on an inode's restore point, with the inode's original number."""
         if ino == TOP:
             raise fs_error(errno.EINVAL)

@@ -19,7 +19,8 @@ from dfs.client.session.router import VolumeRouter
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.session.watcher import DENIED_PAUSE
 from dfs.errors import DfsError, Forbidden, UnknownMethod
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import volume_rpc
 from dfs.wire.volume_fields import VolumeRequest
 
@@ -106,7 +107,7 @@ class _PastReaderReporter:
         # COMPAT(0.6): it lists no readers, but this request needs the same grant.
         await self._ask(volume_rpc.WROTE, VolumeRequest(self._session.volume))
 
-    async def _ask(
+    async def _ask[RequestT: WireTuple, ReplyT: WireTuple](
         self, method: Method[RequestT, ReplyT], request: RequestT, deadline: float = DEADLINE
     ) -> None:
         await ask_until_answered(

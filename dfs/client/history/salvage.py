@@ -304,7 +304,7 @@ class _Job:
                     continue
                 self._stored.add(name)
                 if (node := self._nodes.get(name)).level:
-                    spans = map(Span, (span.low, *node.keys), node.keys)
+                    spans = map(Span, (span.low, *node.keys), node.keys, strict=False)
                     await descend(list(zip(node.values, spans, strict=True)))
 
         await descend([(root, EVERYTHING)] if root else [])

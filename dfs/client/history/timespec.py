@@ -46,7 +46,7 @@ def parse(text: str, now: int, zone: tzinfo | None = None) -> int | None:
         if text.endswith(" ago"):
             return _ago(typed[: -len("ago")], now, zone)
         return _dated(text, now, zone)
-    except (ValueError, OverflowError):  # 25:00, February 30, a million years ago
+    except ValueError, OverflowError:  # 25:00, February 30, a million years ago
         return None
 
 

@@ -4,7 +4,7 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
-from typing import BinaryIO, NamedTuple, TypeVar
+from typing import BinaryIO, NamedTuple
 
 import trio
 
@@ -33,7 +33,6 @@ from dfs.system import inputs
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 PARALLEL = 32  # calls at once
 NAMED_REFUSALS = 5
 _REFUSED = "refused"
@@ -169,7 +168,7 @@ async def delete_prefix(store: TypedKeyClient, prefix: bytes, options: Options) 
             return deleted
 
 
-async def in_parallel(call: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
+async def in_parallel[T](call: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
     """Make `PARALLEL` calls at a time. After an error, finish the running ones and raise it."""
     queue = iter(items)
     errors = list[DfsError]()

@@ -16,7 +16,7 @@ class WriteCondition(NamedTuple):
     version: str
 
     @classmethod
-    def of(cls, if_version: str | None, *, if_absent: bool = False) -> "WriteCondition | None":
+    def of(cls, if_version: str | None, *, if_absent: bool = False) -> WriteCondition | None:
         """The condition that a caller's arguments state. Raises `InvalidArgument`."""
         if if_version is None:
             return cls("") if if_absent else None
@@ -28,8 +28,8 @@ class WriteCondition(NamedTuple):
 
     @classmethod
     def with_context(
-        cls, given: "WriteCondition | None", key: bytes, context: bytes | None
-    ) -> "WriteCondition | None":
+        cls, given: WriteCondition | None, key: bytes, context: bytes | None
+    ) -> WriteCondition | None:
         """Treat a context as a condition, since a strict key cannot keep both values."""
         if context is None:
             return given

@@ -41,12 +41,12 @@ class SavedEntry(NamedTuple):
     expires: tuple[int, ...]
 
     @classmethod
-    def of(cls, entry: Entry) -> "SavedEntry":
+    def of(cls, entry: Entry) -> SavedEntry:
         """The lasting part of a read."""
         expires = entry.info.get("expires") or (0,) * len(entry.values)
         return cls(entry.key, entry.type, entry.values, tuple(expires))
 
-    def with_default_ttl(self, ttl: float, now: int) -> "SavedEntry":
+    def with_default_ttl(self, ttl: float, now: int) -> SavedEntry:
         """Give the values of a plain key that moves into a keyspace their time to live there."""
         if self.type or not ttl:
             return self

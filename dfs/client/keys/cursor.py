@@ -25,7 +25,7 @@ class ScanCursor(NamedTuple):
         return pack({self.part: None, self.after: self.keyspace} if self.keyspace else self[:2])
 
     @classmethod
-    def decode(cls, data: bytes) -> "ScanCursor":
+    def decode(cls, data: bytes) -> ScanCursor:
         """The reverse of `encode`, and the beginning for b"". Raises `InvalidArgument`."""
         try:
             fields = unpack(data) if data else (b"", b"")

@@ -305,7 +305,7 @@ class KeyspaceAdmin:
                     kv_rpc.KvDefineRequest(catalog.encode(), reserved),
                     timeout=timeout,
                 )
-            except (UnknownMethod, WrongVersion):  # COMPAT(0.3), COMPAT(0.4)
+            except UnknownMethod, WrongVersion:  # COMPAT(0.3), COMPAT(0.4)
                 raise ConfigError(
                     f"{node.name} runs an older release: upgrade all metadata nodes, and run `dfs"
                     " cluster upgrade`"

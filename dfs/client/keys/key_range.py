@@ -17,7 +17,7 @@ class KeyRange(NamedTuple):
     reverse: bool
 
     @classmethod
-    def of(cls, prefix: bytes, start: bytes | None, end: bytes | None, reverse: bool) -> "KeyRange":
+    def of(cls, prefix: bytes, start: bytes | None, end: bytes | None, reverse: bool) -> KeyRange:
         """Check the arguments of a scan. Raises `InvalidArgument`.
 
         The prefix is extended to what both bounds begin with, since every key between them does so

@@ -6,7 +6,7 @@ The client learns a key's keyspace from the first refusal (`WrongKeyspace`), and
 import math
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, NoReturn, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 import trio
 
@@ -21,7 +21,6 @@ from dfs.wire.methods.kv_rpc import KvRequestOptions
 if TYPE_CHECKING:
     from dfs.client.keys.strict_volumes import StrictVolumes
 
-T = TypeVar("T")
 STRICT_REFRESH = 2.0  # seconds for which a strict keyspace's defaults and time are cached
 REDIRECTS = 5  # times that one call follows a change of keyspaces
 
@@ -83,7 +82,7 @@ class KeyspaceClient(KV):
 
     # ------------------------------------------------------------------------------------ routing
 
-    async def _routed(self, key: bytes, call: Callable[[Keyspace | None], Awaitable[T]]) -> T:
+    async def _routed[T](self, key: bytes, call: Callable[[Keyspace | None], Awaitable[T]]) -> T:
         for _ in range(REDIRECTS):
             try:
                 return await call(self._known.find(key))
@@ -145,7 +144,7 @@ class KeyspaceClient(KV):
         self._refreshed[keyspace.id] = now
         return found[0]
 
-    def _strict(self) -> "StrictVolumes":
+    def _strict(self) -> StrictVolumes:
         if self._volumes is None:
             from dfs.client.keys.strict_volumes import StrictVolumes  # slow to import
 

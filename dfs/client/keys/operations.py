@@ -99,7 +99,7 @@ class TypedKeyClient(KeyspaceClient):
         reverse: bool = False,
         limit: int | None = None,
         **options: Unpack[Options],
-    ) -> AsyncGenerator[Entry, None]:
+    ) -> AsyncGenerator[Entry]:
         """Yield the entries whose keys start with `prefix`, but at most `limit`.
 
         Within one group of an ordered keyspace, the entries are in key order and come from one
@@ -154,7 +154,7 @@ class TypedKeyClient(KeyspaceClient):
         for _ in range(REDIRECTS):
             try:
                 return await self._page_of(wanted, position, limit, options)
-            except (WrongKeyspace, VolumeDeleted):  # A keyspace has come or gone.
+            except WrongKeyspace, VolumeDeleted:  # A keyspace has come or gone.
                 self._learn(wanted.prefix, [])
         return await self._page_of(wanted, position, limit, options)
 

@@ -1,7 +1,7 @@
 """A client for long jobs, such as imports, which must not follow a change of keyspaces."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dfs.client.keys.keyspace_client import dropped_meanwhile
 from dfs.client.keys.operations import TypedKeyClient
@@ -10,8 +10,6 @@ from dfs.errors import KeyspaceChanged, VolumeDeleted, WrongKeyspace
 
 if TYPE_CHECKING:
     from dfs.client.keys.strict_volumes import StrictVolumes
-
-T = TypeVar("T")
 
 
 class PinnedKeyClient(TypedKeyClient):
@@ -36,10 +34,10 @@ class PinnedKeyClient(TypedKeyClient):
         """See `KeyspaceClient.find_keyspaces`."""
         return await self._store.find_keyspaces(prefix)
 
-    def _strict(self) -> "StrictVolumes":
+    def _strict(self) -> StrictVolumes:
         return self._store._strict()
 
-    async def _routed(self, key: bytes, call: Callable[[Keyspace | None], Awaitable[T]]) -> T:
+    async def _routed[T](self, key: bytes, call: Callable[[Keyspace | None], Awaitable[T]]) -> T:
         if (keyspace := self.targets.find(key)) is not None:
             self.used.add(keyspace)
         try:

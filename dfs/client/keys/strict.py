@@ -58,7 +58,7 @@ class KeyRecord(NamedTuple):
         return MAGIC + pack(tuple(self))
 
     @classmethod
-    def decode(cls, data: bytes) -> "KeyRecord":
+    def decode(cls, data: bytes) -> KeyRecord:
         """Raises `Corrupt`."""
         with contextlib.suppress(RemoteProtocolError, TypeError, ValueError):
             record = cls(*unpack(data.removeprefix(MAGIC)))

@@ -119,7 +119,7 @@ class StrictVolumes:
         """The usage of each keyspace whose volume answers, by the keyspace's ID."""
         try:
             volumes = await list_volumes(self._cluster, timeout=self._timeout)
-        except (NoQuorum, FsError):  # The other keyspaces can be listed without a quorum.
+        except NoQuorum, FsError:  # The other keyspaces can be listed without a quorum.
             return {}
         ids = {info.name: info.volume_id for info in volumes}
         wanted = {ids[k.volume]: k.id for k in keyspaces if k.volume in ids}

@@ -67,7 +67,7 @@ class Attr:
         self.has_xattrs = bool(inode.flags & FLAG_XATTRS)
 
     @classmethod
-    def decode(cls, ino: int, value: Buffer) -> "Attr":
+    def decode(cls, ino: int, value: Buffer) -> Attr:
         """Build the attributes from a stored inode value. Raises `Corrupt`."""
         attr = cls.__new__(cls)
         (

@@ -33,7 +33,7 @@ class Inheritance(NamedTuple):
     group: int | None = None  # of a set-group-ID directory
 
     @classmethod
-    def of(cls, mode: int, gid: int, default_acl: bytes | None) -> "Inheritance":
+    def of(cls, mode: int, gid: int, default_acl: bytes | None) -> Inheritance:
         """Describe a directory."""
         return cls(default_acl, gid if mode & stat.S_ISGID else None)
 
@@ -203,7 +203,7 @@ class _Access(NamedTuple):
     others: int
 
     @classmethod
-    def of(cls, permissions: FilePermissions) -> "_Access":
+    def of(cls, permissions: FilePermissions) -> _Access:
         users: dict[int, int] = {}
         groups: dict[int, int] = {}
         mask = permissions.mode >> 3 & ALL

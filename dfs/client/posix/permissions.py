@@ -18,7 +18,7 @@ class FilePermissions(NamedTuple):
     mode: int
     acl: bytes | None
 
-    def limited(self, limit: int) -> "FilePermissions":
+    def limited(self, limit: int) -> FilePermissions:
         """COMPAT(0.4): return these permissions without the readers that the mode `limit` lacks."""
         if limit & 0o044 == 0o044 or not (self.acl or self.mode & ~limit & 0o044):
             return self

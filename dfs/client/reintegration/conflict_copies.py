@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -40,8 +40,6 @@ from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.overlay import Item
 from dfs.volume.view import Txn
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -193,7 +191,7 @@ class ConflictCopies:
                 return page
         return []
 
-    async def _read_part(self, session: Session, ino: int, op: Callable[[Txn], T]) -> T | None:
+    async def _read_part[T](self, session: Session, ino: int, op: Callable[[Txn], T]) -> T | None:
         """Read a part of an original. If it was collected, note that and return None."""
         try:
             return await read_view(session, self._view, op)

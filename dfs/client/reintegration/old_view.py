@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TypeVar
 
 from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.router import VolumeRouter
@@ -15,10 +14,8 @@ from dfs.volume.localtxn import LocalTxn
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import View
 
-T = TypeVar("T")
 
-
-async def read_view(session: Session, view: View, op: Callable[[LocalTxn], T]) -> T:
+async def read_view[T](session: Session, view: View, op: Callable[[LocalTxn], T]) -> T:
     """Run a read on an old view. Raises `NotFound` if its tree or its journal was deleted."""
     while True:
         try:

@@ -26,7 +26,7 @@ class TransferScheduler:
         self.disks = defaultdict[int, LocalDiskQueue](LocalDiskQueue)  # by node number
 
 
-_of_endpoints: "WeakKeyDictionary[Rpc, TransferScheduler]" = WeakKeyDictionary()
+_of_endpoints: WeakKeyDictionary[Rpc, TransferScheduler] = WeakKeyDictionary()
 
 
 def scheduler_of(rpc: Rpc, clock: Clock) -> TransferScheduler:

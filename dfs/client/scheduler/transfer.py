@@ -15,7 +15,8 @@ from dfs.client.scheduler.server_queue import INQUIRY_INTERVAL, ServerQueueWatch
 from dfs.env import Buffer, Buffers, Priority, Rpc, Transfer
 from dfs.errors import DfsError
 from dfs.rpc import calls
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 
 REQUEST_TIMEOUT = 20.0  # seconds without progress after which a request fails
 GIVE_UP = 25.0  # the same for a whole transfer, whose caller must have the error within 30 s
@@ -38,11 +39,11 @@ class TransferLane(Protocol):
     def patience(self) -> float: ...  # noqa: D102 - see the implementation
     @property
     def silence_limit(self) -> float: ...  # noqa: D102
-    def occupy(self, transfer: "ScheduledTransfer", now: float) -> None: ...  # noqa: D102
-    def vacate(self, transfer: "ScheduledTransfer") -> None: ...  # noqa: D102
-    def note_relayed(self, transfer: "ScheduledTransfer") -> None: ...  # noqa: D102
+    def occupy(self, transfer: ScheduledTransfer, now: float) -> None: ...  # noqa: D102
+    def vacate(self, transfer: ScheduledTransfer) -> None: ...  # noqa: D102
+    def note_relayed(self, transfer: ScheduledTransfer) -> None: ...  # noqa: D102
     def note_standstill(self, seconds: float, now: float) -> None: ...  # noqa: D102
-    def note_success(self, transfer: "ScheduledTransfer", size: int) -> None: ...  # noqa: D102
+    def note_success(self, transfer: ScheduledTransfer, size: int) -> None: ...  # noqa: D102
     def pay_for_hedge(self, size: int) -> bool: ...  # noqa: D102
     def refund_hedge(self, size: int) -> None: ...  # noqa: D102
 
@@ -55,7 +56,7 @@ class TransferLeg:
         "stalled",
     )  # fmt: skip
 
-    def __init__(self, open_legs: "dict[TransferLeg, Transfer]", address: str) -> None:
+    def __init__(self, open_legs: dict[TransferLeg, Transfer], address: str) -> None:
         self.address = address
         self.advanced_at = -inf  # trio's time at which it last moved in the server's queue
         self.age = 0.0  # seconds for which it has been watched
@@ -108,7 +109,7 @@ class ScheduledTransfer:
         self.standstill = self.wasted = blocked
         self.unhindered = unhindered
 
-    def take_over(self, failed: "ScheduledTransfer", min_timeout: float) -> None:
+    def take_over(self, failed: ScheduledTransfer, min_timeout: float) -> None:
         """Continue a failed transfer, so that both together fail as soon as one would."""
         self._asked_at = failed._asked_at
         self.timeout = max(self.timeout - failed.wasted, min_timeout)
@@ -128,7 +129,7 @@ class ScheduledTransfer:
             return Priority.NORMAL
         return Priority.BACKGROUND if urgency is Urgency.BACKGROUND else Priority.BULK
 
-    def send(
+    def send[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         address: str,
         method: Method[RequestT, ReplyT],
@@ -143,7 +144,7 @@ class ScheduledTransfer:
         """Send a request like `calls.call_with_callback`. Its reply also ends a `wait`."""
         leg = TransferLeg(self._legs, address)
 
-        def answered(answer: "tuple[ReplyT, Buffer] | DfsError") -> None:
+        def answered(answer: tuple[ReplyT, Buffer] | DfsError) -> None:
             if self._legs.pop(leg, None) is None:  # It was cancelled.
                 return
             if not isinstance(answer, DfsError):

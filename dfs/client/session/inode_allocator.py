@@ -23,7 +23,8 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.state import SessionPhase, SessionState
 from dfs.errors import DfsError, Fenced, FsError, NotFound
 from dfs.volume import entries
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import session_rpc
 from dfs.wire.volume_fields import SessionRequest
 
@@ -144,7 +145,9 @@ class InodeAllocator:
         self._nonce = b""
         self._wake()
 
-    async def _ask(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def _ask[RequestT: WireTuple, ReplyT: WireTuple](
+        self, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT:
         """Retry until the outcome is known, so that no read-only session stays open."""
         volume = self._state.volume
         logged = False

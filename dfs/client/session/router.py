@@ -33,7 +33,8 @@ from dfs.rpc.flow.progress import SLOW_AFTER
 from dfs.rpc.hedging import HEAD_START
 from dfs.rpc.latency import MARGIN, MAX_TIMEOUT
 from dfs.rpc.peers import peers_of
-from dfs.wire.method import Method, ReplyT, RequestT, by_name
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method, by_name
 from dfs.wire.methods import session_rpc, watch_rpc
 
 ATTEMPT_TIMEOUT = 3.0  # seconds for one replica to reply, unless it was recently slow
@@ -180,7 +181,7 @@ class VolumeRouter:
             self.leader = leader
             self._timed_out = None
 
-    async def ask(
+    async def ask[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         method: Method[RequestT, ReplyT],
         args: RequestT,
@@ -236,7 +237,7 @@ class VolumeRouter:
         elif not isinstance(reply, DfsError):
             latency.note(self._now() - start)
 
-    async def ask_any(
+    async def ask_any[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         method: Method[RequestT, ReplyT],
         args: RequestT,
@@ -256,7 +257,7 @@ class VolumeRouter:
         arrived = trio.lowlevel.ParkingLot()
         last = -1
 
-        def answered(node: int, start: float, reply: "tuple[ReplyT, Buffer] | DfsError") -> None:
+        def answered(node: int, start: float, reply: tuple[ReplyT, Buffer] | DfsError) -> None:
             self._measure(method.name, node, start, reply)
             if node == last or not isinstance(reply, Unreachable | DeadlineExceeded):
                 replies.append((node, reply))
@@ -300,7 +301,7 @@ class VolumeRouter:
         self._answered_by = node
         return reply[0]
 
-    async def ask_until(
+    async def ask_until[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         method: Method[RequestT, ReplyT],
         make_request: Callable[[], RequestT],
@@ -348,7 +349,7 @@ class VolumeRouter:
         replicas = self.replicas()
         return 2 * len(self._denied_by.intersection(replicas)) >= len(replicas)
 
-    def ask_with_callback(
+    def ask_with_callback[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         method: Method[RequestT, ReplyT],
         args: RequestT,
@@ -367,7 +368,7 @@ class VolumeRouter:
         latency = self._peers.metadata[node].latency
         start = self._latency_start(method.name, node)
 
-        def answered(reply: "tuple[ReplyT, Buffer] | DfsError") -> None:
+        def answered(reply: tuple[ReplyT, Buffer] | DfsError) -> None:
             self._measure(method.name, node, start, reply)
             if isinstance(reply, DfsError):
                 self._note_failure(node, reply)

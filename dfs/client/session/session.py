@@ -8,7 +8,6 @@ import contextlib
 import errno
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from typing import TypeVar
 
 import trio
 
@@ -66,7 +65,6 @@ from dfs.volume.records.session_kinds import name_to_send
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import NodeCache, Txn, View
 
-T = TypeVar("T")
 DEADLINE = outages.DEADLINE
 STALLED_REQUEST = 3.0  # seconds after which an unanswered request suggests an outage
 
@@ -636,7 +634,7 @@ class Session(OldSessionNames):
 
     # ------------------------------------------------------------------ transactions
 
-    async def read(self, op: Callable[[Txn], T]) -> T:
+    async def read[T](self, op: Callable[[Txn], T]) -> T:
         """Run a read-only operation on a view that lacks at most the 1.5 s before the call.
 
         The call does not yield if the view is fresh and all tree nodes are cached.
@@ -655,7 +653,7 @@ class Session(OldSessionNames):
             except Missing as e:
                 await self._follower.fetch(e.hashes)
 
-    def read_nowait(self, op: Callable[[Txn, int], T], ino: int) -> T | None:
+    def read_nowait[T](self, op: Callable[[Txn, int], T], ino: int) -> T | None:
         """Return `op(txn, ino)`, which may read only that inode's items; None if `read` must wait.
 
         The inode is known in advance, so the reads need no tracking.
@@ -667,7 +665,7 @@ class Session(OldSessionNames):
         except Missing:
             return None
 
-    async def read_committed(self, op: Callable[[Txn], T]) -> T:
+    async def read_committed[T](self, op: Callable[[Txn], T]) -> T:
         """Like `read`, but without the changes that another session has pending under its lease.
 
         This does not wait for that session, which suits figures that programs poll.
@@ -676,7 +674,7 @@ class Session(OldSessionNames):
             return await self.peek(op)
         return await self.read(op)
 
-    async def peek(self, op: Callable[[Txn], T]) -> T:
+    async def peek[T](self, op: Callable[[Txn], T]) -> T:
         """Like `read`, but on the view as it is. The caller must `confirm` what it relies on."""
         while self._state.active and self._state.leases_known and self._freshness.has_journal:
             try:
@@ -685,7 +683,7 @@ class Session(OldSessionNames):
                 await self._follower.fetch(e.hashes)
         return await self.read(op)
 
-    async def transact(
+    async def transact[T](
         self,
         op: Callable[[Txn], T],
         *,
@@ -714,7 +712,7 @@ class Session(OldSessionNames):
             except InodeNumbersPending:
                 await self._inodes.wait()
 
-    def transact_nowait(
+    def transact_nowait[T](
         self, op: Callable[[Txn], T], *, oldest: int = 0, settling: bool = False
     ) -> tuple[T] | None:
         """Fast path of `transact` under a write lease: `(result,)`, or None if it would block.

@@ -51,7 +51,8 @@ from dfs.rpc.latency import SLOW
 from dfs.volume import entries
 from dfs.volume.grants.evictions import self_eviction
 from dfs.volume.grants.leases import LeaseNeed
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import session_rpc, watch_rpc
 
 log = logging.getLogger(__name__)
@@ -143,7 +144,9 @@ class Watcher:
             raise reply
         asked_at, session = reply
         reported = session.last_commits if isinstance(session, session_rpc.SucceedReply) else ()
-        commits = tuple(map(state.recovery.checked_outcome, state.recovery.predecessors, reported))
+        commits = tuple(
+            map(state.recovery.checked_outcome, state.recovery.predecessors, reported, strict=False)
+        )
         last_commits = dict(zip(state.recovery.predecessors, commits, strict=False))
         if reintegrated is not None:
             if (keeper := reintegrated.lock_keeper) and not last_commits.get(keeper):
@@ -437,7 +440,7 @@ class Watcher:
 
     async def _poll(
         self, wait: float, *, timeout: float, needs: Sequence[Need] = ()
-    ) -> "_AppliedReply | None":
+    ) -> _AppliedReply | None:
         """Send a watch and apply its reply; returns None if the session has ended meanwhile."""
         state = self._state
         generation = state.generation
@@ -453,7 +456,7 @@ class Watcher:
         asked_at: float | None,
         *,
         flushed: bool = False,
-    ) -> "_AppliedReply | None":
+    ) -> _AppliedReply | None:
         """The second half of `_poll`. An unconfirmed reply has no `asked_at` and renews nothing."""
         state = self._state
         seq = reply.seq
@@ -520,7 +523,7 @@ class Watcher:
         watch = watch_rpc.WatchRequest(state.volume, sid=state.sid, have=state.view.seq, wait=wait)
         return await self._ask(watch_rpc.WATCH, watch, timeout, wait, wait)
 
-    def _ask(
+    def _ask[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         method: Method[RequestT, ReplyT],
         request: RequestT,
@@ -568,7 +571,7 @@ class _OpenRetries:
         self._began = state.clock.monotonic()
         self._attempts = count(1)
 
-    async def ask(
+    async def ask[RequestT: WireTuple, ReplyT: WireTuple](
         self, method: Method[RequestT, ReplyT], request: RequestT, *, may_be_unknown: bool = True
     ) -> tuple[float, ReplyT]:
         """Return the send time of the answered attempt, and the reply.

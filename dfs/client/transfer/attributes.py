@@ -45,7 +45,7 @@ class EntryState(NamedTuple):
         """What a directory passes on."""
         return Inheritance.of(self.mode, self.owner.gid, self.xattrs.get(acl.DEFAULT))
 
-    def having(self, permissions: FilePermissions) -> "EntryState":
+    def having(self, permissions: FilePermissions) -> EntryState:
         """Return this state with other permissions."""
         xattrs = {name: value for name, value in self.xattrs.items() if name != acl.ACCESS}
         if permissions.acl is not None:
@@ -53,7 +53,7 @@ class EntryState(NamedTuple):
         owner = Caller(permissions.uid, permissions.gid)
         return EntryState(self.mode & SPECIAL | permissions.mode, owner, xattrs)
 
-    def without_xattrs(self) -> "EntryState":
+    def without_xattrs(self) -> EntryState:
         """Return a state for a file system without ACLs, in which no user gains access."""
         return EntryState(acl.mode_without(self.mode, self.xattrs.get(acl.ACCESS)), self.owner, {})
 

@@ -186,7 +186,7 @@ class DirectorySync:
         state = state.having(permission_rule.with_mode(state.permissions, mode))
         try:
             await self._job.target.set_attributes(copy, mode, state.owner, copy.mtime, state.xattrs)
-        except (FsError, OSError):  # `finish` makes the change again, and reports the error.
+        except FsError, OSError:  # `finish` makes the change again, and reports the error.
             return False
         return True
 

@@ -42,7 +42,7 @@ TIME_GRAIN = 2 * 10**9  # ns by which a file system may round a time; FAT is the
 ORDINARY = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFDIR)
 
 Reached = Callable[[int], None]  # receives the offset up to which a file is dealt with
-_Pieces = AsyncGenerator[tuple[int, Buffer], None]
+_Pieces = AsyncGenerator[tuple[int, Buffer]]
 
 
 class _Place(NamedTuple):

@@ -151,7 +151,7 @@ class LocalTree:
         }
 
     @contextlib.asynccontextmanager
-    async def open(self, entry: TreeEntry) -> AsyncIterator["_Content"]:
+    async def open(self, entry: TreeEntry) -> AsyncIterator[_Content]:
         with _opened(entry.path, os.O_RDONLY | os.O_NONBLOCK) as descriptor:  # it may be a pipe now
             now = _entry(entry.path, os.fstat(descriptor))
             if (now.st_mode, now.owner) != (entry.st_mode, entry.owner) and now.ino != entry.ino:
@@ -161,7 +161,7 @@ class LocalTree:
             yield _Content(descriptor)
 
     @contextlib.asynccontextmanager
-    async def draft(self, slot: TreeSlot, *, replace: bool) -> AsyncIterator["_Draft"]:
+    async def draft(self, slot: TreeSlot, *, replace: bool) -> AsyncIterator[_Draft]:
         with (
             self._changing(slot) as path,
             staged_locally(path, self._temporary, slot.path) as temporary,

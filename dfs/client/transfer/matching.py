@@ -85,7 +85,7 @@ class NameMatcher:
         enters: Callable[[DirectoryPair], bool] = lambda _: True,
         *,
         whole_source: bool = False,
-    ) -> AsyncGenerator[NameMatch, None]:
+    ) -> AsyncGenerator[NameMatch]:
         """Yield the names at and below `top`, in the directories that both sides have.
 
         With `whole_source`, also yield those in the directories that only the source has.

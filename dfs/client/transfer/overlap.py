@@ -28,14 +28,14 @@ class _Region(NamedTuple):
     volume_id: bytes | None = None  # if it is known
     mount: str = ""  # the mount point, if it is below the operand
 
-    def contains(self, other: "_Region") -> bool:
+    def contains(self, other: _Region) -> bool:
         if self.volume_id and other.volume_id:
             is_same = self.volume_id == other.volume_id
         else:
             is_same = self.system == other.system
         return is_same and other.top.is_relative_to(self.top)
 
-    def overlaps(self, other: "_Region") -> bool:
+    def overlaps(self, other: _Region) -> bool:
         return self.contains(other) or other.contains(self)
 
 

@@ -113,7 +113,7 @@ class VolumeTree:
         return {name: await self.fs.getxattr(entry.ino, name) for name in names}
 
     @contextlib.asynccontextmanager
-    async def open(self, entry: TreeEntry) -> AsyncIterator["VolumeContent"]:
+    async def open(self, entry: TreeEntry) -> AsyncIterator[VolumeContent]:
         handle = await self.fs.open(entry.ino)
         try:
             yield VolumeContent(self.fs, await self.fs.getattr(entry.ino), handle)
@@ -121,7 +121,7 @@ class VolumeTree:
             await self.fs.release(handle)
 
     @contextlib.asynccontextmanager
-    async def draft(self, slot: TreeSlot, *, replace: bool) -> AsyncIterator["_Draft"]:
+    async def draft(self, slot: TreeSlot, *, replace: bool) -> AsyncIterator[_Draft]:
         staged = staged_in_volume(
             self.fs,
             slot.directory.ino,

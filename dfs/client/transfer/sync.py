@@ -367,7 +367,7 @@ class TreeSync:
             for top in tops:
                 if top.present is not None and top.present.is_dir:
                     await self._find_extras(DirectoryPair(top.original, top.present, b""), extras)
-        except (SourceError, FsError, OSError):  # The copy meets the error again, and reports it.
+        except SourceError, FsError, OSError:  # The copy meets the error again, and reports it.
             return False
         if not await self._is_within_limit(extras):
             # The extras stay, so their directories must be treated as without `delete`.

@@ -113,7 +113,7 @@ class FileDraft(Protocol):
         The file has at least `size` bytes, and reaches to the last piece even if that is empty.
         """
 
-    async def share(self, tree: "FileTree", original: TreeEntry) -> TreeEntry | None:
+    async def share(self, tree: FileTree, original: TreeEntry) -> TreeEntry | None:
         """Create a regular file that shares the original's chunks. None if that is impossible."""
 
     async def link(self, entry: TreeEntry) -> None:

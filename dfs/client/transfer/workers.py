@@ -2,18 +2,16 @@
 
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from itertools import chain, islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
-
-T = TypeVar("T")
 
 WORKERS = 12
 LOCAL_WORKERS = 8  # for a local target, which has no commits
 
 
-async def for_each(items: Iterable[T], function: Callable[[T], Awaitable[None]]) -> None:
+async def for_each[T](items: Iterable[T], function: Callable[[T], Awaitable[None]]) -> None:
     """Call a function on several items at once, starting them in order."""
     rest = iter(items)
     first = [*islice(rest, WORKERS)]

@@ -9,7 +9,8 @@ from dfs.errors import Busy, DfsError, Forbidden, NoQuorum, UnknownMethod, Volum
 from dfs.rpc import calls
 from dfs.volume.dead_space import DataSpace
 from dfs.volume.directory_quotas import MAX_SUMS_WAIT
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import node_rpc, sums_rpc
 from dfs.wire.volume_fields import ReplicaRequest
 
@@ -85,7 +86,7 @@ class SumsReader:
         """Return the windows to defragment. Raises as `read`."""
         return await self._call(sums_rpc.AGED, ReplicaRequest(self._volume), 2 * MAX_SUMS_WAIT)
 
-    async def _call(
+    async def _call[RequestT: WireTuple, ReplyT: WireTuple](
         self, method: Method[RequestT, ReplyT], request: RequestT, wait: float
     ) -> ReplyT:
         current = self._cluster.get_map()
@@ -110,7 +111,7 @@ class SumsReader:
                     request,
                     timeout=wait + TIMEOUT,
                 )
-            except (Forbidden, VolumeDeleted):
+            except Forbidden, VolumeDeleted:
                 raise
             except DfsError as e:
                 failures[current.name_of(node)] = e

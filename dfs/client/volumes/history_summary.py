@@ -27,7 +27,7 @@ class HistorySummary:
     complete_since: int | None  # None if the policy is met
 
     @classmethod
-    def of(cls, usage: HistoryUsage) -> "HistorySummary":
+    def of(cls, usage: HistoryUsage) -> HistorySummary:
         """Convert the collector's record."""
         return cls(
             points=usage.points,

@@ -27,7 +27,7 @@ class VolumeLinks:
     revision: int = 0  # grows with every change
 
     @classmethod
-    def of(cls, volume_id: bytes, params: VolumeParams) -> "VolumeLinks | None":
+    def of(cls, volume_id: bytes, params: VolumeParams) -> VolumeLinks | None:
         """The settings in a volume's registry parameters, or None if it is not replicated."""
         value = params.get(PARAMETER)
         return cls(**value) if value and value["volume"] == volume_id.hex() else None

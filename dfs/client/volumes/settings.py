@@ -42,7 +42,7 @@ class VolumeSettings(NamedTuple):
     directory_quotas: bytes = b""  # the DIRECTORY_QUOTAS item; empty if there is none
 
     @classmethod
-    def read(cls, txn: Txn, params: Mapping[str, object]) -> "VolumeSettings":
+    def read(cls, txn: Txn, params: Mapping[str, object]) -> VolumeSettings:
         """The settings in a tree of a volume with these genesis parameters."""
         copies = txn.get(items.COPIES_KEY)
         return cls(
@@ -52,11 +52,11 @@ class VolumeSettings(NamedTuple):
             txn.get(items.DIRECTORY_QUOTAS_KEY) or b"",
         )
 
-    def changed(self, changes: Mapping[str, Any]) -> "VolumeSettings":
+    def changed(self, changes: Mapping[str, Any]) -> VolumeSettings:
         """These settings with the values of a mapping; keys that name no setting are ignored."""
         return self._replace(**{name: changes[name] for name in self._fields if name in changes})
 
-    def edits(self, old: "VolumeSettings") -> list[tuple[bytes, bytes | None]]:
+    def edits(self, old: VolumeSettings) -> list[tuple[bytes, bytes | None]]:
         """The items that turn `old` into these settings, ordered by key; None deletes one.
 
         A key is never removed, because the data would be unreadable without it.

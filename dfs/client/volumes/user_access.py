@@ -7,7 +7,8 @@ from dfs.client.connect import Cluster
 from dfs.client.session.requests.sessionless import ask_until_answered
 from dfs.client.session.router import VolumeRouter
 from dfs.client.states import State
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import volume_rpc
 from dfs.wire.volume_fields import ReplicaRequest
 
@@ -35,7 +36,7 @@ async def request_pin(
     )
 
 
-async def _ask(
+async def _ask[RequestT: WireTuple, ReplyT: WireTuple](
     cluster: Cluster, method: Method[RequestT, ReplyT], request: RequestT, timeout: float
 ) -> ReplyT:
     router = VolumeRouter(cluster, SYSTEM_VOLUME)

@@ -60,7 +60,7 @@ class _Name(NamedTuple):
 _Side = dict[Names, _Name]
 
 
-async def listing(tree: WatchedTree) -> AsyncGenerator[WatchedChange, None]:
+async def listing(tree: WatchedTree) -> AsyncGenerator[WatchedChange]:
     """Report the watched path and everything below it as created."""
     if tree.top and (inode := await tree.inode(tree.top)) is not None:
         yield WatchedChange(CREATED, (), tree.top, inode)
@@ -71,7 +71,7 @@ async def listing(tree: WatchedTree) -> AsyncGenerator[WatchedChange, None]:
 
 async def commit_changes(
     reader: JournalReader, hints: NameHints, path: Names, wanted: Sequence[Effect]
-) -> AsyncGenerator[WatchedChange, None]:
+) -> AsyncGenerator[WatchedChange]:
     """Yield what the effects change at or below `path`. They are not applied to the view."""
 
     def stage() -> Overlay:
@@ -112,7 +112,7 @@ class _CommitComparison:
         self._staged = staged
         self._hints = hints
 
-    async def changes(self) -> AsyncGenerator[WatchedChange, None]:
+    async def changes(self) -> AsyncGenerator[WatchedChange]:
         lost_links, new_links = await self._changed_links()
         lost = await _located(self._old, lost_links)
         gained = await _located(self._new, new_links)

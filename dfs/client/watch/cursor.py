@@ -30,7 +30,7 @@ class WatchCursor(NamedTuple):
         return self.seq, self.delivered or inf
 
     @classmethod
-    def parse(cls, text: str) -> "WatchCursor":
+    def parse(cls, text: str) -> WatchCursor:
         """Parse the text of a cursor. Raises `InvalidArgument`."""
         if (match := _TEXT.fullmatch(text)) is None:
             raise InvalidArgument(

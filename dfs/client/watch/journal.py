@@ -4,7 +4,6 @@ import errno
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -29,7 +28,6 @@ from dfs.volume.trees import tree
 from dfs.volume.view import Missing, NodeCache, View
 from dfs.wire.methods import watch_rpc
 
-T = TypeVar("T")
 NODE_BYTES = 32 << 20
 FETCH_TIMEOUT = 10.0  # seconds for one attempt to fetch tree nodes
 MAX_FETCH = 256  # tree nodes in one request
@@ -157,7 +155,7 @@ class JournalReader:
             for session in entry.read_control().open_sessions():
                 self.labels[session.sid] = session.label
 
-    async def read(self, op: Callable[[], T], keys: Sequence[bytes] = ()) -> T:
+    async def read[T](self, op: Callable[[], T], keys: Sequence[bytes] = ()) -> T:
         """Run a function that reads the view, fetching the tree nodes that it or `keys` need."""
         while True:
             try:

@@ -54,7 +54,7 @@ class _Observed(NamedTuple):
     replaces: bool = False  # see `WatchedChange`
 
 
-_Events = AsyncGenerator[_Observed, None]
+_Events = AsyncGenerator[_Observed]
 
 
 async def watch_path(
@@ -66,7 +66,7 @@ async def watch_path(
     settle: float = 0.0,
     list_files: bool = False,
     deadline: float,
-) -> AsyncGenerator[WatchEvent, None]:
+) -> AsyncGenerator[WatchEvent]:
     """Yield events without end; see `Volume.watch`. `deadline` limits only the start."""
     names = tuple(name for name in split(path) if name != b".")
     if b".." in names:

@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator, Callable, Container, Sequence
 from contextlib import aclosing
 from functools import partial
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.inode_paths import PathSearch, ReadableState
@@ -17,8 +17,6 @@ from dfs.volume import items
 from dfs.volume.fsck.inode_names import Link
 from dfs.volume.items import DIR, EntryRecord, Inode
 from dfs.volume.overlay import Overlay
-
-T = TypeVar("T")
 
 PAGE = 500  # items that are read in one step
 MAX_HINTS = 4  # names of one inode
@@ -62,7 +60,7 @@ class _OverlaidView:
         self._reader = reader
         self._overlay = overlay
 
-    async def read(self, op: Callable[[ReadableState], T]) -> T:
+    async def read[T](self, op: Callable[[ReadableState], T]) -> T:
         """See `Session.read`."""
         return await self._reader.read(lambda: op(self))
 
@@ -174,7 +172,7 @@ class WatchedTree(PathSearch):
 
     async def below(
         self, ino: int, path: Names, omit: Container[Link] = ()
-    ) -> AsyncGenerator[tuple[Names, int, Inode], None]:
+    ) -> AsyncGenerator[tuple[Names, int, Inode]]:
         """Yield everything in a directory, parents first, except the entries `omit`."""
         todo = [(ino, path, b"")]
         while todo:

@@ -37,7 +37,7 @@ class AmendmentMarks(NamedTuple):
     servers: frozenset[int] = frozenset()  # chunkservers with data that no new replica pulls
 
     @classmethod
-    def read(cls, banned: Banned) -> "AmendmentMarks":
+    def read(cls, banned: Banned) -> AmendmentMarks:
         """The marks among a map's `banned` entries."""
 
         def values(kind: int) -> Iterable[int]:

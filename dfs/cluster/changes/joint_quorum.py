@@ -96,7 +96,7 @@ class MetadataProgress:
         return (self.epoch, tuple(sorted(self.pushed.items())), self.journals, self.complete, *more)
 
     @classmethod
-    def from_fields(cls, value: Any) -> "MetadataProgress":
+    def from_fields(cls, value: Any) -> MetadataProgress:
         """From a decoded value; raises `RemoteProtocolError` if it is not one."""
         try:
             epoch, pushed, journals, complete, *more = value
@@ -149,7 +149,7 @@ class ChunkProgress:
         return (self.epoch, self.complete, *filter(None, [self.fragments]))
 
     @classmethod
-    def from_fields(cls, value: object) -> "ChunkProgress":
+    def from_fields(cls, value: object) -> ChunkProgress:
         """From a decoded value; raises `RemoteProtocolError` if it is not one."""
         if not (
             type(value) is tuple
@@ -340,7 +340,7 @@ def _phase_2_blockers(
 
 
 def _await_listings(
-    m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules, waits: "_Waits"
+    m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules, waits: _Waits
 ) -> None:
     """Wait until every journal of the redirected partitions is in some report."""
     for p in filter(m.is_redirected, range(PARTITIONS if m.marks.epoch else 0)):

@@ -6,7 +6,7 @@ collector reports their share of all chunks, and each chunkserver is taken to ha
 
 from collections.abc import Mapping
 from copy import copy
-from typing import TypedDict, TypeVar
+from typing import TypedDict
 
 from dfs.base.disk_limits import DiskLimits
 from dfs.cluster.map import CHUNK, METADATA
@@ -23,11 +23,14 @@ class ReportedUsage(TypedDict, total=False):
     reclaimable: tuple[int, int]
 
 
-UsageT = TypeVar("UsageT", bound=ReportedUsage)
-DaemonStatuses = Mapping[tuple[str, int], UsageT]  # by role and node number
+type DaemonStatuses[UsageT: ReportedUsage] = Mapping[
+    tuple[str, int], UsageT
+]  # by role and node number
 
 
-def without_reclaimable(statuses: DaemonStatuses[UsageT]) -> DaemonStatuses[UsageT]:
+def without_reclaimable[UsageT: ReportedUsage](
+    statuses: DaemonStatuses[UsageT],
+) -> DaemonStatuses[UsageT]:
     """Return the statuses with the `used`, `disk_free` and `disk_move_room` that would remain."""
     share = max(map(_reclaimable_share, statuses.values()), default=0.0)
     lasting = dict(statuses)
@@ -50,7 +53,7 @@ def _limits(status: ReportedUsage) -> DiskLimits:
     return DiskLimits(*status.get("disk_limits", ()))
 
 
-def _with_more_free(status: UsageT, freed: int) -> UsageT:
+def _with_more_free[UsageT: ReportedUsage](status: UsageT, freed: int) -> UsageT:
     free = status["disk_free"] + freed
     room = _limits(status).move_room(status["disk_total"], free)
     changed = copy(status)

@@ -39,7 +39,7 @@ def recovered(
     for role, new in zip(ROLES, tables, strict=True):
         # A partition that no survivor holds has nothing to move, so it starts on its new replicas.
         rows = tuple(holders(m, role, p, serving[role]) or new[p] for p in range(PARTITIONS))
-        old.append(None if all(map(same_replicas, rows, new)) else rows)
+        old.append(None if all(map(same_replicas, rows, new, strict=True)) else rows)
     old_metadata, old_chunks = old
     _, new_chunks = tables
     servers = named_in(new_chunks, nodes)

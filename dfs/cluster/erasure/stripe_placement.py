@@ -69,7 +69,7 @@ class StripePlacer:
         self._balance([self._given])
         if rebalance:
             self._balance([self._given, self._kept])
-        return tuple(map(self._arranged, self._rows, previous, wanted))
+        return tuple(map(self._arranged, self._rows, previous, wanted, strict=True))
 
     def _evict(self, p: int) -> None:
         """Remove servers from a row, highest surplus first, until no domain exceeds its limit."""

@@ -25,7 +25,7 @@ class RestoreAnnotations:
     backup: str = ""
 
     @classmethod
-    def parse(cls, annotations: Mapping[str, str]) -> "RestoreAnnotations":
+    def parse(cls, annotations: Mapping[str, str]) -> RestoreAnnotations:
         """Raises `InvalidArgument`, also for a misspelled name, so that no volume stays empty."""
         given = {key: text.strip() for key, text in annotations.items() if key.startswith(PREFIX)}
         for key, text in given.items():

@@ -58,7 +58,7 @@ class ClaimBackups:
     @classmethod
     async def read(
         cls, store: ObjectStore, keys: AgeIdentities, present: Iterable[VolumeInfo], cluster: str
-    ) -> "ClaimBackups":
+    ) -> ClaimBackups:
         """Read a folder for the dfs with these volumes, and the Kubernetes with this name."""
         catalog = await load_catalog(store, keys)
         if not catalog.whole_cluster:

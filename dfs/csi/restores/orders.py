@@ -7,7 +7,7 @@ writes, and `claim-orders/NAME/report`, which only the backup pod writes. Both h
 """
 
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dfs.admin.backups import documents
 from dfs.base.hashing import digest
@@ -15,8 +15,6 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
 from dfs.csi.restores.annotations import RestoreAnnotations
-
-T = TypeVar("T")
 
 PREFIX = b"claim-orders/"
 VERSION_KEY = b"claim-orders-version"
@@ -146,5 +144,5 @@ def _key(volume: str, kind: str) -> bytes:
     return PREFIX + f"{volume}/{kind}".encode()
 
 
-def _decode(kind: str, cls: type[T], value: bytes, volume: str) -> T:
+def _decode[T](kind: str, cls: type[T], value: bytes, volume: str) -> T:
     return documents.decode(kind, cls, value, f"the {kind} for the restore of volume {volume}")

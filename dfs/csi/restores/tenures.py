@@ -8,13 +8,11 @@ Several Kubernetes clusters can use one dfs. Each then has a name, and sees only
 """
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dfs.csi.names import CLUSTER, TENURES, own_record, stored_record
 from dfs.volume.lineage import VolumeLineage
 from dfs.volume.records.params import VolumeParams
-
-K = TypeVar("K")
 
 
 class Tenure(NamedTuple):
@@ -48,7 +46,7 @@ def tenures_of(name: str, params: VolumeParams, cluster: str) -> list[Tenure]:
     return [tenure for tenure in all_tenures(name, params) if tenure.cluster == cluster]
 
 
-def newest_first(
+def newest_first[K](
     volumes: Mapping[K, Iterable[Tenure]], claim: str, moment: int | None = None
 ) -> list[K]:
     """Return the volumes that a claim has had until `moment`, beginning with the last one."""

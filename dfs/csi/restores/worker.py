@@ -243,7 +243,7 @@ class RestoreWorker:
         staging: ClaimStaging,
         found: VolumeBackup,
         keys: AgeIdentities,
-        progress: "_Progress",
+        progress: _Progress,
     ) -> str:
         async def stage() -> str:
             return await stage_chain(
@@ -263,7 +263,7 @@ class RestoreWorker:
             await staging.discard(self._by)
             return await stage()
 
-    async def _keep_reporting(self, task: RestoreTask, progress: "_Progress") -> None:
+    async def _keep_reporting(self, task: RestoreTask, progress: _Progress) -> None:
         reported = ""
         while True:
             if (text := progress.describe()) != reported:

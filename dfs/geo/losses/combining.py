@@ -18,7 +18,7 @@ async def read_or_combine(store: ClusterTrees, peer: PeerReader, chunk_id: bytes
     """An encoded chunk that this cluster has lost. Raises the errors of `read_encoded`."""
     try:
         return await peer.read_encoded(chunk_id)
-    except (NotFound, Corrupt):
+    except NotFound, Corrupt:
         if (encoded := await _combine(store, peer, chunk_id)) is None:
             raise
         return encoded

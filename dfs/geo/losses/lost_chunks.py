@@ -183,7 +183,7 @@ class LostChunkFetcher:
         for chunk_id in lacking:
             try:
                 encoded = await read_at_peer(chunk_id)
-            except (NotFound, Corrupt):  # Another peer may have it.
+            except NotFound, Corrupt:  # Another peer may have it.
                 self._next_attempt[peer] = trio.current_time() + RETRY
             else:
                 await fresh.put(PreparedChunk(chunk_id, (encoded,), ()))

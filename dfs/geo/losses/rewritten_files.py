@@ -80,7 +80,7 @@ class RewrittenFileRepair:
         if (chunk_id, redundancy) not in self._converted and chunk_id not in self.needed:
             try:
                 encoded = await chunks.read_encoded(chunk_id)
-            except (NotFound, NoQuorum, Corrupt):
+            except NotFound, NoQuorum, Corrupt:
                 self.needed.add(chunk_id)
             else:
                 new_id = (await chunks.prepare_encoded(encoded, redundancy)).chunk_id

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from enum import IntEnum, auto
 from functools import partial
 from itertools import islice
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.posix.attributes import get_inode
@@ -36,14 +36,13 @@ from dfs.geo.merge.settle import shown_family
 from dfs.geo.merge.state import SharedState
 from dfs.geo.merge.successors import successors
 from dfs.geo.policy import NEWEST, ConflictPolicy
-from dfs.system.scratch import Key, Scratch, ScratchMap, ScratchSorter
+from dfs.system.scratch import Scratch, ScratchMap, ScratchSorter
 from dfs.volume import items
 from dfs.volume.commitsize import EFFECT_OVERHEAD, TooLarge
 from dfs.volume.items import DIR, REG, Inode
 from dfs.volume.trees.tree import EMPTY
 from dfs.volume.view import Txn
 
-T = TypeVar("T")
 BATCH = 256  # updates in one transaction
 _UNCHANGED = NewContent({}, 0)
 _TOO_LARGE = (
@@ -68,11 +67,11 @@ class LiveVolume(Protocol):
         """The chunks of its cluster."""
         ...
 
-    async def transact(self, op: Callable[[Txn, EditContext], T]) -> T:
+    async def transact[T](self, op: Callable[[Txn, EditContext], T]) -> T:
         """Commit an operation. Raises `Contended`, and the errors of `Session.transact`."""
         ...
 
-    async def overwrite(self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
+    async def overwrite[T](self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
         """`transact` after the mounts' buffered writes to these files, or raise `Contended`."""
         ...
 
@@ -450,7 +449,7 @@ class ChangeApplier:
             if binding is not None:
                 self._new_inos[binding.file_id] = ino
 
-    async def _transact(
+    async def _transact[T](
         self, op: Callable[[Txn, EditContext], T], overwritten: Collection[int] = ()
     ) -> T:
         def in_turn(txn: Txn, ctx: EditContext) -> tuple[ApplyTurn, T]:
@@ -463,7 +462,7 @@ class ChangeApplier:
         return result
 
 
-async def _depth(
+async def _depth[Key: (int, bytes)](
     directory: Key, parent_of: Callable[[Key], Awaitable[Key]], known: ScratchMap[Key, int]
 ) -> int:
     """The number of a directory's ancestors. `known` caches depths, and must contain the root."""

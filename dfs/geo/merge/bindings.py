@@ -99,7 +99,7 @@ class InodeBinding(NamedTuple):
         return pack((items.VERSION, *self[1:5], version, sorted(self.aspects.items())))
 
     @classmethod
-    def decode(cls, ino: int, value: bytes) -> "InodeBinding":
+    def decode(cls, ino: int, value: bytes) -> InodeBinding:
         """Parse a stored value; raises `Corrupt`."""
         _, file_id, kind, btime, dataver, version, aspects = items.decode(value, 7)
         version = version and ContentVersion(*version)

@@ -37,7 +37,7 @@ class StoredContent(NamedTuple):
     tree: TreeDraft
     prefix: bytes
 
-    async def compare(self, source: "StoredContent | None", visit: VisitExtent) -> None:
+    async def compare(self, source: StoredContent | None, visit: VisitExtent) -> None:
         """Visit each offset at which this file or `source` has an extent, in order."""
         own = self.tree.scan(self.prefix)
         old = await anext(own, None)
@@ -56,7 +56,7 @@ class StoredContent(NamedTuple):
             await visit(old[0][-8:], old[1], None)
             old = await anext(own, None)
 
-    async def replace(self, source: "StoredContent | None") -> None:
+    async def replace(self, source: StoredContent | None) -> None:
         """Make these extents equal to those of `source`, or remove them."""
 
         async def copy(offset: bytes, old: bytes | None, new: bytes | None) -> None:
@@ -86,7 +86,7 @@ class StoredContent(NamedTuple):
         ]
         return b"".join(parts)
 
-    async def equals(self, other: "StoredContent", size: int, chunks: PlainChunks | None) -> bool:
+    async def equals(self, other: StoredContent, size: int, chunks: PlainChunks | None) -> bool:
         """Whether two files of this size are equal. Without `chunks`, their extents must be."""
         at = 0
         while at < size:

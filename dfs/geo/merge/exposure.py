@@ -32,7 +32,7 @@ class SearchGuard(NamedTuple):
     access_list: bytes | None
 
     @classmethod
-    def of(cls, mode: bytes, owner: bytes) -> "SearchGuard":
+    def of(cls, mode: bytes, owner: bytes) -> SearchGuard:
         """The guard of a directory with these MODE and OWNER values."""
         bits, access_list = unpack(mode)
         uid, gid = unpack(owner)
@@ -43,7 +43,7 @@ class SearchGuard(NamedTuple):
         """Whether every user may pass."""
         return self.bits == _SEARCH and self.access_list is None
 
-    def is_within(self, other: "SearchGuard") -> bool:
+    def is_within(self, other: SearchGuard) -> bool:
         """Whether `other` certainly admits each user that this guard admits."""
         if self.uid != other.uid or self.bits & ~other.bits:
             return False

@@ -35,15 +35,15 @@ class ApplyTurn(NamedTuple):
     transactions: int = 0
 
     @classmethod
-    def decode(cls, value: bytes | None) -> "ApplyTurn":
+    def decode(cls, value: bytes | None) -> ApplyTurn:
         """Parse the item, which is absent before the first turn."""
         return cls() if value is None else cls(*unpack(items.decode_xattr(value)))
 
-    def follows(self, other: "ApplyTurn") -> bool:
+    def follows(self, other: ApplyTurn) -> bool:
         """Whether this is `other` or the next turn. If not, the volume was rolled back."""
         return other.token in (self.token, self.previous)
 
-    def advance(self, txn: Txn, token: bytes) -> "ApplyTurn":
+    def advance(self, txn: Txn, token: bytes) -> ApplyTurn:
         """Count a transaction of the turn `token`. Raises `Fenced` if `self` is outdated."""
         if ApplyTurn.decode(txn.get(TURN_KEY)) != self:
             raise Fenced("another worker has applied changes to the volume")

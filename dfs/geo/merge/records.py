@@ -137,7 +137,7 @@ class FileFamily(NamedTuple):
         return pack((items.VERSION, self.kind, self.btime, members))
 
     @classmethod
-    def decode(cls, value: bytes | None) -> "FileFamily":
+    def decode(cls, value: bytes | None) -> FileFamily:
         """Parse a FAMILY item; an absent one has no members. Raises `Corrupt`."""
         if value is None:
             return cls(0, 0, {})
@@ -158,7 +158,7 @@ class VersionVector(dict[bytes, tuple[int, str]]):
         """Whether the change was seen."""
         return dot[0] in self and self[dot[0]][0] >= dot[1]
 
-    def includes(self, other: "VersionVector") -> bool:
+    def includes(self, other: VersionVector) -> bool:
         """Whether all changes of `other` were seen."""
         return all(self.covers((actor, counter)) for actor, (counter, _) in other.items())
 

@@ -15,7 +15,6 @@ which identifies the change that made it. A side has *seen* the dots that its ve
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
@@ -43,7 +42,6 @@ from dfs.geo.merge.records import (
 from dfs.geo.merge.state import SiteActor
 from dfs.volume.items import DIR
 
-Dotted = TypeVar("Dotted", Fact, ContentVersion)
 # The facts of the file that had a version before the merge. None stands for a directory.
 FormerFacts = Mapping[ContentVersion | None, frozenset[Fact]]
 
@@ -59,7 +57,7 @@ class JoinedFamily:
     maybe_deleted: set[bytes] = field(default_factory=set)  # copy numbers that one side lacks
 
     @classmethod
-    def of(cls, family: FileFamily) -> "JoinedFamily":
+    def of(cls, family: FileFamily) -> JoinedFamily:
         """An editable form of a family."""
         joined = cls(family.kind, family.btime)
         for copy, file in family.members.items():
@@ -79,7 +77,7 @@ class JoinedFamily:
         return self.versions[version] != version.origin, version  # A version moves only once.
 
 
-def survivors(
+def survivors[Dotted: (Fact, ContentVersion)](
     ours: Collection[Dotted],
     theirs: Collection[Dotted],
     our_vector: VersionVector,

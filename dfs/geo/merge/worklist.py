@@ -1,13 +1,9 @@
 """A stack of things to check, which overflows into scratch space."""
 
-from typing import Generic, TypeVar
-
 from dfs.system import scratch
 
-T = TypeVar("T")
 
-
-class Worklist(Generic[T]):
+class Worklist[T]:
     """Drops duplicates among its recent elements only, so a repeated check must be harmless."""
 
     def __init__(self) -> None:

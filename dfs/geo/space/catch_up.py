@@ -294,7 +294,7 @@ class _ChunkCopier:
     async def _copy(self, awaited: AwaitedVersion, key: bytes, chunk_id: bytes) -> None:
         try:
             encoded = await self._peer.read_chunk(key, chunk_id)
-        except (NotFound, Corrupt):
+        except NotFound, Corrupt:
             self.missing.add(awaited)
             return
         least = self._store.volumes.session.min_gc_epoch

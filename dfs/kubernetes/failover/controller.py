@@ -15,7 +15,6 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import TypeVar
 
 import trio
 
@@ -35,9 +34,6 @@ from dfs.volume.grants.host_fences import session_host
 
 log = logging.getLogger(__name__)
 
-K = TypeVar("K")
-V = TypeVar("V")
-R = TypeVar("R")
 NODE_PAUSE = 2.0  # seconds from one watch or list of the nodes to the next, at least
 LIST_PAUSE = 120.0  # seconds between lists in any case, because the cache of watches can be stuck
 NODE_COST = 0.01  # further seconds for each node, which limits the load on the API server
@@ -406,7 +402,7 @@ async def _find_volumes(cluster: Cluster, names: Collection[str]) -> dict[str, b
     }
 
 
-async def _ask_each(volumes: dict[K, V], ask: Callable[[V], Awaitable[R]]) -> dict[K, R]:
+async def _ask_each[K, V, R](volumes: dict[K, V], ask: Callable[[V], Awaitable[R]]) -> dict[K, R]:
     """Return the answers of those volumes that give one.  The next pass asks the others again."""
     answers: dict[K, R] = {}
     limit = trio.Semaphore(PARALLEL)

@@ -40,7 +40,7 @@ class NodeHealth:
     exempt: bool  # by its annotation
 
     @classmethod
-    def parse(cls, node: NodeResource) -> "NodeHealth":
+    def parse(cls, node: NodeResource) -> NodeHealth:
         """Extract the fields from a Node object."""
         metadata = node["metadata"]
         conditions = node.get("status", {}).get("conditions", ())

@@ -30,7 +30,7 @@ class FailoverPod:
     gone: bool  # it has finished, or only a finalizer keeps its object
 
     @classmethod
-    def parse(cls, pod: PodResource, claims: ClaimVolumes) -> "FailoverPod":
+    def parse(cls, pod: PodResource, claims: ClaimVolumes) -> FailoverPod:
         """Extract the fields from a Pod object."""
         metadata = pod["metadata"]
         spec = pod["spec"]

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
@@ -18,7 +18,6 @@ from dfs.kubernetes.workloads import claim_volumes
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 COMPONENT = "csi.dfs/failover"
 WATCH_SECONDS = 5  # A watch that ends in time shows that the API server still works.
 
@@ -26,11 +25,11 @@ WATCH_SECONDS = 5  # A watch that ends in time shows that the API server still w
 class BlockingRunner(Protocol):
     """Runs a function that blocks."""
 
-    async def __call__(self, function: Callable[[], T], /) -> T:
+    async def __call__[T](self, function: Callable[[], T], /) -> T:
         """Return the function's result."""
 
 
-async def in_thread(function: Callable[[], T]) -> T:
+async def in_thread[T](function: Callable[[], T]) -> T:
     """The `BlockingRunner` outside simulations."""
     return await trio.to_thread.run_sync(function, abandon_on_cancel=True)
 

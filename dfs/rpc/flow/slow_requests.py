@@ -55,7 +55,7 @@ class SlowRequests:
             listener(method)
 
 
-_of_endpoints: "WeakKeyDictionary[Rpc, SlowRequests]" = WeakKeyDictionary()
+_of_endpoints: WeakKeyDictionary[Rpc, SlowRequests] = WeakKeyDictionary()
 
 
 def slow_requests_of(rpc: Rpc) -> SlowRequests:

@@ -75,7 +75,7 @@ class VerifiedBody:
         self.md5 = b""
         self.checksums: dict[str, str] = {}
 
-    def __aiter__(self) -> "VerifiedBody":
+    def __aiter__(self) -> VerifiedBody:
         return self
 
     async def __anext__(self) -> bytes:

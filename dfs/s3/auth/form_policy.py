@@ -28,7 +28,7 @@ class SizedBlocks:
         self._sizes = sizes
         self._size = 0
 
-    def __aiter__(self) -> "SizedBlocks":
+    def __aiter__(self) -> SizedBlocks:
         return self
 
     async def __anext__(self) -> bytes:

@@ -239,7 +239,7 @@ def _time(text: str, code: str) -> dt.datetime:
             return dt.datetime.fromisoformat(text)
         time = parsedate_to_datetime(text)
         return time.replace(tzinfo=time.tzinfo or dt.UTC).astimezone(dt.UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise S3Error(code, "X-Amz-Date must be a time such as 20260131T235959Z.") from None
 
 

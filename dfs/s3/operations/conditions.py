@@ -106,6 +106,6 @@ def _date(text: str | None) -> dt.datetime | None:
     """HTTP requires that a condition with an invalid date counts as absent."""
     try:
         date = parsedate_to_datetime(text) if text else None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return date and date.replace(tzinfo=date.tzinfo or dt.UTC)

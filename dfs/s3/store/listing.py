@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -23,9 +23,6 @@ from dfs.s3.store.records import etag_of
 from dfs.s3.store.tree import ObjectTree
 from dfs.volume.trees.node import Missing
 from dfs.volume.view import Txn
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 BATCH = 256  # names that are looked up together
 
@@ -187,7 +184,7 @@ class PageWalk:
         return deque(filter(None, found)), names[-1] + b"\0" if len(names) == count else BEYOND
 
 
-def read_each(read: Callable[[A], T], arguments: Iterable[A]) -> list[T]:
+def read_each[A, T](read: Callable[[A], T], arguments: Iterable[A]) -> list[T]:
     """`map` in a transaction. It raises one `Missing` for all calls, which saves round trips.
 
     `Missing` names tree nodes that are not cached. The session fetches them and runs the

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, groupby, pairwise
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -52,8 +52,6 @@ from dfs.volume.view import Txn
 __all__ = ["MAX_PARTS", "ChosenPart", "MultipartUploads", "PartInfo", "UploadInfo", "UploadPage"]
 
 log = logging.getLogger(__name__)
-A = TypeVar("A")
-T = TypeVar("T")
 
 ORIGIN = "origin"  # the header of a part that was copied from the object that it will replace
 RESTRICTED = 0o1000  # in the mode of a part whose permissions the object must take over
@@ -155,7 +153,7 @@ class MultipartUploads:
     def _end(self, key: bytes, upload_id: str, txn: Txn) -> None:
         records.end_upload(txn, self._require(key, upload_id, txn)[0].ino)
 
-    async def _read_all(self, read: Callable[[Txn, A], T], arguments: Sequence[A]) -> list[T]:
+    async def _read_all[A, T](self, read: Callable[[Txn, A], T], arguments: Sequence[A]) -> list[T]:
         def op(at: int, txn: Txn) -> list[T]:
             return read_each(partial(read, txn), arguments[at : at + BATCH])
 

@@ -34,7 +34,7 @@ class OpenObject:
         self.info = info
         self._handle = handle
 
-    async def read(self, start: int = 0, end: int | None = None) -> AsyncGenerator[Buffer, None]:
+    async def read(self, start: int = 0, end: int | None = None) -> AsyncGenerator[Buffer]:
         """Yield the bytes [start, end). Raises ServiceUnavailable if the file changes in place."""
         end = self.info.size if end is None else min(end, self.info.size)
         if self._handle is None:

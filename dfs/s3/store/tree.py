@@ -19,7 +19,6 @@ derived from the name's hash.
 import stat
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import FileSystem
@@ -42,7 +41,6 @@ from dfs.volume.directory_quotas import decode_quotas
 from dfs.volume.items import DIR, REG
 from dfs.volume.view import Txn
 
-T = TypeVar("T")
 IsOpen = Callable[[int], bool]  # see `Namespace.unlink`
 
 MAX_HIDDEN = 4096  # directories that a listing searches for a key below one prefix
@@ -80,17 +78,17 @@ class ObjectTree:
         with answer_within(self.fs.session.deadline, "the bucket"):
             await self.fs.session.refresh()
 
-    async def read(self, op: Callable[[Txn], T]) -> T:
+    async def read[T](self, op: Callable[[Txn], T]) -> T:
         """Run a read-only operation that sees every change completed before the call."""
         await self.refresh()
         return await self.fs.session.read(op)
 
-    async def look_up(self, op: Callable[[Txn], T]) -> T:
+    async def look_up[T](self, op: Callable[[Txn], T]) -> T:
         """Like `read`, but wait only for the mounts that have leases on what `op` reads."""
         with answer_within(self.fs.session.deadline, "the bucket"):
             return await read_current(self.fs.session, op)
 
-    async def change(self, op: Callable[[Txn, IsOpen], T], unnamed: int | None = None) -> T:
+    async def change[T](self, op: Callable[[Txn, IsOpen], T], unnamed: int | None = None) -> T:
         """Like `commit`, but only while the client of the current request waits.
 
         The check is a part of each attempt. The client may leave after it, and write the key
@@ -111,7 +109,7 @@ class ObjectTree:
             except _ClientInDoubt:
                 await client.require_waiting()
 
-    async def commit(self, op: Callable[[Txn, IsOpen], T], unnamed: int | None = None) -> T:
+    async def commit[T](self, op: Callable[[Txn, IsOpen], T], unnamed: int | None = None) -> T:
         """Commit an operation that may raise `S3Error`; see `FileSystem.publish`."""
 
         def wrapped(txn: Txn, is_open: IsOpen) -> T:

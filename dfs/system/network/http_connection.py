@@ -99,7 +99,7 @@ class HttpConnection:
             http_version=request.http_version,
         )
 
-    async def body(self) -> AsyncGenerator[bytes, None]:
+    async def body(self) -> AsyncGenerator[bytes]:
         """The request's body. A client that expects `100 Continue` gets it on the first read."""
         if self._http.they_are_waiting_for_100_continue:
             proceed = h11.InformationalResponse(status_code=100, reason="Continue", headers=[])

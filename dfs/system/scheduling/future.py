@@ -1,17 +1,16 @@
 """Two ways to receive a single result: in a waiting task, or through a callback."""
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 
 from dfs.errors import DfsError
 
-T = TypeVar("T")
 SyncCallback = Callable[[bool | DfsError], None]  # see `Committer.sync_with_callback`
 
 
-class ResultWaiter(Generic[T]):
+class ResultWaiter[T]:
     """A future for exactly one waiting task; cheaper than a `trio.Event`."""
 
     __slots__ = ("_done", "_task", "_value")
@@ -56,7 +55,7 @@ class ResultWaiter(Generic[T]):
         return self._task is None
 
 
-class ResultCallback(Generic[T]):
+class ResultCallback[T]:
     """Takes the place of a `ResultWaiter`, and calls a function directly with the result."""
 
     __slots__ = ("_done", "resolve")

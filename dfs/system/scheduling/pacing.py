@@ -1,16 +1,14 @@
 """Long loops that let other tasks run, so that sessions stay alive and Ctrl-C works."""
 
 from collections.abc import Iterable
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 import trio
-
-T = TypeVar("T")
 
 STEP = 256  # values between two checkpoints
 
 
-class Paced(Generic[T]):
+class Paced[T]:
     """An iterable for `async for`. Unlike an asynchronous generator, it need not be closed."""
 
     def __init__(self, values: Iterable[T]) -> None:

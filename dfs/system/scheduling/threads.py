@@ -10,7 +10,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar, TypeVarTuple
+from typing import Any, Protocol
 
 import outcome
 import trio
@@ -19,14 +19,11 @@ from trio.lowlevel import Task, TrioToken
 from dfs.system.scheduling.gil import offering_gil
 from dfs.system.scheduling.poller import Poller, current_poller
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-
 
 class Offload(Protocol):
     """A way to run a blocking function, such as `ThreadPool.run`."""
 
-    def __call__(self, fn: Callable[[*Ts], T], /, *args: *Ts) -> Awaitable[T]:
+    def __call__[*Ts, T](self, fn: Callable[[*Ts], T], /, *args: *Ts) -> Awaitable[T]:
         """Return the result of `fn(*args)`."""
 
 
@@ -79,7 +76,7 @@ class ThreadPool:
         self._runs = 0
         self._wakeups = 0
 
-    async def run(self, fn: Callable[[*Ts], T], *args: *Ts, lead: bool = False) -> T:
+    async def run[*Ts, T](self, fn: Callable[[*Ts], T], *args: *Ts, lead: bool = False) -> T:
         """Run `fn(*args)` on a thread; raises what it raises.
 
         Cancellation waits until the function has ended and then does not hide its result, so a

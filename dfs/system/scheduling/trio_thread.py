@@ -8,7 +8,7 @@ import threading
 import weakref
 from collections.abc import Awaitable, Callable
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Generic, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING
 
 import outcome
 import trio
@@ -21,23 +21,20 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-S_co = TypeVar("S_co", covariant=True)
 RelayedCalls = SimpleQueue[Callable[[], object] | None]  # None marks the end
 CLOSED = "this object is closed: use it inside its `with` block"
 
-_running: "set[TrioThread[object]]" = set()
+_running: set[TrioThread[object]] = set()
 _local = threading.local()
 
 
-class TrioThread(Generic[S_co]):
+class TrioThread[S]:
     """Enters an asynchronous block in its own thread, and runs calls until `close` leaves it.
 
-    `value` is what the block yields. The thread is closed at the latest when the interpreter exits.
+    The thread is closed at the latest when the interpreter exits.
     """
 
-    def __init__(self, block: contextlib.AbstractAsyncContextManager[S_co]) -> None:
+    def __init__(self, block: contextlib.AbstractAsyncContextManager[S]) -> None:
         """Start the thread, and wait until the block is entered. Raises the block's error."""
         self.guard = ForkGuard()
         self.files: weakref.WeakSet[io.IOBase] = weakref.WeakSet()  # `close` closes these first
@@ -56,6 +53,11 @@ class TrioThread(Generic[S_co]):
         _running.add(self)
 
     @property
+    def value(self) -> S:
+        """What the block has yielded."""
+        return self._value
+
+    @property
     def usable(self) -> bool:
         """Whether the thread runs. A forked child lacks it, and finalization freezes it."""
         return self in _running and not self.guard.forked and not sys.is_finalizing()
@@ -66,15 +68,15 @@ class TrioThread(Generic[S_co]):
             self.guard.check()
             raise ConfigError(CLOSED) from self._error
 
-    def run(self, fn: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
+    def run[*Ts, T](self, fn: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Return the result of an asynchronous call."""
         self.check()
         try:
             return trio.from_thread.run(fn, *args, trio_token=self._token)
-        except (trio.RunFinishedError, trio.Cancelled):
+        except trio.RunFinishedError, trio.Cancelled:
             raise ConfigError(CLOSED) from self._error
 
-    def run_relaying(self, fn: Callable[[], Awaitable[T]], calls: RelayedCalls) -> T:
+    def run_relaying[T](self, fn: Callable[[], Awaitable[T]], calls: RelayedCalls) -> T:
         """Like `run`, but the waiting thread makes the calls that `fn` puts into the queue.
 
         An exception in that thread cancels `fn`.
@@ -110,7 +112,7 @@ class TrioThread(Generic[S_co]):
             raise
         return result.unwrap()
 
-    def clean_up(self, fn: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
+    def clean_up[*Ts](self, fn: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
         """`run` for releasing a resource, which a thread that is not usable no longer holds.
 
         In a background thread this only starts the call, and logs its error.
@@ -159,7 +161,7 @@ class TrioThread(Generic[S_co]):
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         self._left = trio.Event()
-        async with self._block as self.value, trio.open_nursery() as self._nursery:
+        async with self._block as self._value, trio.open_nursery() as self._nursery:
             self._entered.set()
             try:
                 await self._left.wait()

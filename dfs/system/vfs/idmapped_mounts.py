@@ -34,7 +34,7 @@ class KernelIdMap(NamedTuple):
     ranges: tuple[tuple[int, ...], ...]
 
     @classmethod
-    def parse(cls, lines: Iterable[bytes]) -> "KernelIdMap":
+    def parse(cls, lines: Iterable[bytes]) -> KernelIdMap:
         """Parse the lines of a `uid_map` or `gid_map`."""
         return cls(tuple(tuple(map(int, line.split())) for line in lines))
 
@@ -87,7 +87,7 @@ def mount_mappings(pid: int, device: str) -> set[KernelIdMaps | None]:
     return found
 
 
-def _map_at(reply: "ctypes.Array[ctypes.c_char]", offset: int, count: int) -> KernelIdMap:
+def _map_at(reply: ctypes.Array[ctypes.c_char], offset: int, count: int) -> KernelIdMap:
     return KernelIdMap.parse(reply.raw[_STRINGS + offset :].split(b"\0", count)[:count])
 
 
@@ -104,7 +104,7 @@ def _call(
     mount: int,
     parameter: int,
     namespace: int,
-    reply: "ctypes.Array[ctypes.c_char] | ctypes.Array[ctypes.c_uint64]",
+    reply: ctypes.Array[ctypes.c_char] | ctypes.Array[ctypes.c_uint64],
 ) -> int:
     request = _REQUEST.pack(_REQUEST.size, mount, parameter, namespace)
     result = _libc.syscall(ctypes.c_long(number), request, reply, ctypes.c_size_t(len(reply)), 0)

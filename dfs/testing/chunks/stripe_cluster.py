@@ -125,7 +125,7 @@ class StripeCluster(ChunkCluster):
         for number, node in sorted(self.nodes.items()):
             try:
                 await node.store.check(chunk_id)
-            except (Corrupt, NotFound):
+            except Corrupt, NotFound:
                 continue
             found.append(number)
         return found

@@ -150,7 +150,7 @@ class FakeLeader:
         get_map: Callable[[], Any] = lambda: self.map  # noqa: E731 - needs the type
         return Cluster(rpc, get_map, self.blobs, clock or SystemClock(), Random(seed))
 
-    def chunk_client(self) -> "FakeChunks":
+    def chunk_client(self) -> FakeChunks:
         return FakeChunks(self.chunks)
 
     def checkpoint(self, volume: bytes, upto: int | None = None) -> None:

@@ -273,8 +273,8 @@ async def _lock_once(fs: FileSystem, ino: int) -> bool:
 def _readmitting() -> Iterator[None]:
     """Remove the leader's check and the client's, because either keeps the client out."""
     with (
-        mock.patch.object(eviction, "refusal_of_return", lambda *_: None),
-        mock.patch.object(reintegrator, "rules_out_writers", lambda *_: True),
+        mock.patch.object(eviction, "refusal_of_return", return_value=None),
+        mock.patch.object(reintegrator, "rules_out_writers", return_value=True),
     ):
         yield
 

@@ -206,7 +206,7 @@ class _Client:
         self.finished.set()
         await trio.sleep_forever()
 
-    async def _burst(self, area: int, steps: "tuple[_Step, ...]") -> None:
+    async def _burst(self, area: int, steps: tuple[_Step, ...]) -> None:
         run = self.run
         random = self._random
         if random.random() < 0.5:  # Otherwise the burst soon crosses a border.
@@ -400,9 +400,9 @@ class _Client:
             attr = next(each for name, _, each in listed if name == b"file")
         self._saw("S2: a name showed an old version", file.missed(attr.size - 8, began), NO_SESSION)
 
-    _READS: "tuple[_Step, ...]" = (_look_up, _read, _read, _stat, _stat_by_name)
-    _STIRS: "tuple[_Step, ...]" = (_add_scratch, _stir_scratch, _stir_scratch, _move_directory)
-    _MIXED: "tuple[_Step, ...]" = (
+    _READS: tuple[_Step, ...] = (_look_up, _read, _read, _stat, _stat_by_name)
+    _STIRS: tuple[_Step, ...] = (_add_scratch, _stir_scratch, _stir_scratch, _move_directory)
+    _MIXED: tuple[_Step, ...] = (
         *(_create, _create, _create, _sync, _sync, _write, _update_under_lock, _remove_tree),
         *_STIRS,
         _look_up,

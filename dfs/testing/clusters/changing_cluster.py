@@ -67,7 +67,7 @@ async def _collects_nothing(_urgent: bool, _dry: bool) -> GcCycleResult:
 class _Watched(JournalHandle):
     """Reports each entry at the moment when this node learns that it is chosen."""
 
-    def __init__(self, host: "JournalHost", volume: bytes, state: RecoveredState) -> None:
+    def __init__(self, host: JournalHost, volume: bytes, state: RecoveredState) -> None:
         super().__init__(host, volume, state)
         watch = cast("_WatchedHost", host).watch
         self.subscribe(lambda seq, payload: watch(volume, seq, payload))
@@ -86,7 +86,7 @@ class MapClusterHost(SimHost):
     node_class: type[MetadataNode] = MetadataNode
     keeper_class: type[MapKeeper] = MapKeeper
 
-    def __init__(self, cluster: "MapCluster", number: int, initial: ClusterMap) -> None:
+    def __init__(self, cluster: MapCluster, number: int, initial: ClusterMap) -> None:
         """The disk is formatted with the map `initial`."""
         super().__init__(cluster, number)
         self.cluster = cluster

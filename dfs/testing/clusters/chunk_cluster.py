@@ -10,7 +10,7 @@ from dfs.chunkserver.service import ChunkNode
 from dfs.chunkserver.store.segments import ChunkStoreOptions
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster.map import ClusterMap, ClusterNode, ReplicationParams
-from dfs.env import Env, T, Ts
+from dfs.env import Env
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.fixed_map import FixedMapKeeper
 from dfs.testing.simulator.disk import UNLIMITED, SimDisk
@@ -35,7 +35,7 @@ class SimClock:
         return 1_600_000_000_000_000_000 + int(trio.current_time() * 1e9)
 
 
-async def inline(fn: Callable[[*Ts], T], *args: *Ts) -> T:
+async def inline[*Ts, T](fn: Callable[[*Ts], T], *args: *Ts) -> T:
     """Run `fn` directly, as an `offload` without threads."""
     return fn(*args)
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dfs.cluster.map import ClusterMap
 from dfs.env import MethodHandler
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.wire.method import ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
 
 
 class FixedMapKeeper(MapKeeper):
@@ -24,7 +24,7 @@ class FixedMapKeeper(MapKeeper):
         """The current epoch, because requests in progress are not counted."""
         return self().epoch
 
-    def guard(
+    def guard[RequestT: WireTuple, ReplyT: WireTuple](
         self, handler: MethodHandler[RequestT, ReplyT], *_args: object, **_options: object
     ) -> MethodHandler[RequestT, ReplyT]:
         return handler

@@ -48,7 +48,7 @@ def _map_of(nodes: int, params: ReplicationParams | None = None) -> ClusterMap:
 class SimMetadataNode(SimHost):
     """One metadata node of a `MetadataCluster`."""
 
-    def __init__(self, cluster: "MetadataCluster", number: int) -> None:
+    def __init__(self, cluster: MetadataCluster, number: int) -> None:
         super().__init__(cluster, number)
         self.cluster = cluster
         self.served: MetadataNode | None = None  # the last node that finished starting

@@ -47,7 +47,7 @@ whole_map = cache(cluster_map)
 class WholeClusterMachine:
     """A metadata node and a chunkserver, with their disks and their running processes."""
 
-    def __init__(self, world: "WholeCluster", number: int) -> None:
+    def __init__(self, world: WholeCluster, number: int) -> None:
         self.world = world
         self.number = number
         self.disks = {role: SimDisk(Random(world.random.random())) for role in (METADATA, CHUNK)}

@@ -19,7 +19,7 @@ from types import ModuleType, SimpleNamespace, TracebackType
 from typing import Any, Self
 
 Wait = Callable[["Task"], None]  # arranges for the task to resume
-_current: "Loop"  # the running loop
+_current: Loop  # the running loop
 
 
 class Cancelled(BaseException):
@@ -54,7 +54,7 @@ class Task:
             wait = self._coroutine.throw(error) if error else self._coroutine.send(None)
         except StopIteration:
             self._end()
-        except (AttributeError, NameError, TypeError):
+        except AttributeError, NameError, TypeError:
             raise  # A fault in a fake must end the run, even if no task waits for this one.
         except Exception as e:
             self.error = e
@@ -130,7 +130,7 @@ class _Wait:
     def __init__(self, wait: Wait) -> None:
         self._wait = wait
 
-    def __await__(self) -> Generator[Wait, None, None]:
+    def __await__(self) -> Generator[Wait]:
         yield self._wait
 
 

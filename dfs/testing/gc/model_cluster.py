@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from functools import cache, partial
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from dfs.base.hashing import partition_of
 from dfs.chunkserver.service import ChunkNode
@@ -33,7 +33,6 @@ from dfs.wire.methods import node_rpc
 if TYPE_CHECKING:
     from dfs.metadata.store.engine import Store
 
-T = TypeVar("T")
 CHUNK_METHODS = [
     f"chunk.{name}" for name in ("put", "touch", "reuse", "sync", "get", "delete", "arrived")
 ]
@@ -67,7 +66,7 @@ def _members(empty: int) -> list[ClusterNode]:
 class SweepServer:
     """A chunkserver or metadata node, with the methods that it serves while it is up."""
 
-    def __init__(self, cluster: "SweepCluster", role: str, number: int) -> None:
+    def __init__(self, cluster: SweepCluster, role: str, number: int) -> None:
         self.cluster = cluster
         self.role = role
         self.number = number
@@ -139,7 +138,7 @@ class SweepServer:
 class SweepNetwork:
     """Carries requests to the servers; see `dfs.env.Rpc`."""
 
-    def __init__(self, cluster: "SweepCluster") -> None:
+    def __init__(self, cluster: SweepCluster) -> None:
         self._cluster = cluster
         self.sleepy = 0.0  # share of calls that first sleep for some GC cycles
 

@@ -6,7 +6,7 @@ After a failover, the new leader recovers its state from that journal.
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from dfs.base.ids import NO_SESSION, SYSTEM_VOLUME, SessionId
 from dfs.client.connect import Cluster
@@ -45,7 +45,6 @@ from dfs.wire.volume_fields import SeqReply
 if TYPE_CHECKING:
     from dfs.volume.records.params import VolumeParams
 
-T = TypeVar("T")
 NODE = 400  # bytes of a tree node: a small volume has a tree of several levels
 REPLY_TIMEOUT = 3.0  # seconds that the leader has to reply
 
@@ -53,7 +52,7 @@ REPLY_TIMEOUT = 3.0  # seconds that the leader has to reply
 class SweepVolume:
     """One volume: its journal, its current leader and its contents."""
 
-    def __init__(self, leaders: "SweepLeaders", volume: bytes, genesis: bytes) -> None:
+    def __init__(self, leaders: SweepLeaders, volume: bytes, genesis: bytes) -> None:
         self.leaders = leaders
         self.volume = volume
         self.log: list[bytes] = []
@@ -72,16 +71,16 @@ class SweepVolume:
     # The parts of a `VolumeReplica` that a `Checkpointer` uses: journal, tail, term and nursery.
 
     @property
-    def term(self) -> "SweepVolume":
+    def term(self) -> SweepVolume:
         """The model always has a leader."""
         return self
 
     @property
-    def journal(self) -> "SweepVolume":
+    def journal(self) -> SweepVolume:
         return self
 
     @property
-    def tail(self) -> "SweepVolume":
+    def tail(self) -> SweepVolume:
         return self
 
     @property
@@ -353,7 +352,7 @@ class SweepLeaders:
         deadline: float = 30,
         force: bool = False,
         nodes: NodeCache | None = None,
-    ) -> AsyncIterator["SweepSession"]:
+    ) -> AsyncIterator[SweepSession]:
         """Replace `dfs.client.session.session.open_session`."""
         del nodes
         session = SweepSession(self, cluster, volume, mode, deadline)
@@ -426,14 +425,16 @@ class SweepSession:
                 raise
             view.reset(core.root, core.covered)
 
-    async def read(self, op: Callable[[Txn], T]) -> T:
+    async def read[T](self, op: Callable[[Txn], T]) -> T:
         while True:
             try:
                 return op(LocalTxn(self.view))
             except Missing as e:
                 await self._fetch(e)
 
-    async def transact(self, op: Callable[[Txn], T], *, oldest: int = 0, kept: bool = False) -> T:
+    async def transact[T](
+        self, op: Callable[[Txn], T], *, oldest: int = 0, kept: bool = False
+    ) -> T:
         del kept
         while True:
             txn = self.view.begin()
@@ -469,7 +470,7 @@ class SweepSession:
                 (_, verdicts), _ = await self.cluster.rpc.call(
                     current.address(METADATA, node), "vol.commit", args, timeout=REPLY_TIMEOUT
                 )
-            except (DeadlineExceeded, Unreachable):
+            except DeadlineExceeded, Unreachable:
                 node = self.leaders.cluster.random.choice(current.volume_replicas(self.volume))
                 await sleep(0.5)
             else:
@@ -494,7 +495,7 @@ class SweepSnapshotSession:
         self._cluster = cluster
         self._view = View(NodeCache(), root, seq, params["salt"])
 
-    async def read(self, op: Callable[[Txn], T]) -> T:
+    async def read[T](self, op: Callable[[Txn], T]) -> T:
         while True:
             try:
                 return op(LocalTxn(self._view))

@@ -1,14 +1,12 @@
 """Fast, small substitutes for the clocks, disks and stores of `scenario_sweep`."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
-from dfs.env import Ts
 from dfs.testing.gc.fast_loop import Loop
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.sync.model_nodes import Op, Rows
 
-T = TypeVar("T")
 EPOCH = 1_800_000_000 * 10**9  # ns of wall time when a run begins
 
 
@@ -32,7 +30,7 @@ class WrongClock:
 class QuickDisk(SimDisk):
     """A simulated disk that takes no time."""
 
-    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run[*Ts, T](self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         return fn(*args)
 
     async def sync(self, fdatasync: Callable[[], None], *, turn: bool = True) -> None:

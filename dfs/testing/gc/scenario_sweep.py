@@ -404,9 +404,9 @@ def _replaced(changes: Iterable[tuple[Any, str, Any]]) -> Iterator[None]:
 # ----------------------------------------------------------------------------------------- mutants
 
 
-def _broken(mutant: str | None) -> list[tuple[Any, str, Any]]:
+def _broken(mutant: str | None) -> list[tuple[object, str, object]]:
     """Return the patches of a mutant."""
-    changes: dict[str, list[tuple[Any, str, Any]]] = {
+    changes: dict[str, list[tuple[object, str, object]]] = {
         "late_commit": [(core, "gc_cycle_of", lambda stamp: gc_cycle_of(stamp) + 1)],
         "any_commit": [(core, "gc_cycle_of", lambda _stamp: 1 << 60)],
         "last_round": [(GcCycle, "SPARED", GcCycle.SPARED - 1)],

@@ -17,7 +17,6 @@ from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.chunks.reader import ChunkReader
 from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.connect import Cluster
-from dfs.env import T, Ts
 from dfs.errors import DfsError, NotFound, Outdated
 from dfs.testing.gc.model_clients import SweepBlobs, SweepReader
 from dfs.testing.gc.model_cluster import SweepCluster, SweepNetwork
@@ -39,7 +38,7 @@ class _Sending(ChunkClient):
     reader_class: type[ChunkReader] = SweepReader
 
 
-async def _inline(function: Callable[[*Ts], T], *args: *Ts) -> T:
+async def _inline[*Ts, T](function: Callable[[*Ts], T], *args: *Ts) -> T:
     return function(*args)
 
 

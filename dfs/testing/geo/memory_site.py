@@ -7,7 +7,7 @@ what happens in between.
 import types
 from collections.abc import Callable, Collection, Coroutine, Generator, Iterable, Mapping, Sequence
 from itertools import count
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from dfs.base.hashing import digest
 from dfs.base.ids import ROOT_INO
@@ -27,7 +27,6 @@ from dfs.volume.trees.treeedit import Nodes
 from dfs.volume.validation import validate
 from dfs.volume.view import Txn, View
 
-T = TypeVar("T")
 SALT = b"sites in memory."
 
 
@@ -41,11 +40,11 @@ def require(condition: object, violation: str) -> None:
 
 
 @types.coroutine
-def pause() -> Generator[None, None, None]:
+def pause() -> Generator[None]:
     yield
 
 
-def finish(work: Coroutine[None, None, T]) -> T:
+def finish[T](work: Coroutine[None, None, T]) -> T:
     """Run a coroutine to its end."""
     try:
         while True:
@@ -113,7 +112,7 @@ class MemoryVolume:
         self.chunks = self._objects = objects
         self.run(lambda txn: make_root(txn, 0))
 
-    def run(self, op: Callable[[Txn], T]) -> T:
+    def run[T](self, op: Callable[[Txn], T]) -> T:
         """Commit an operation of a local program."""
         result = op(txn := self.view.begin())
         self.view.apply_effects(self.view.seq + 1, txn.effects)
@@ -129,7 +128,7 @@ class MemoryVolume:
         require(not problems, f"unsound tree: {problems}")
         return True
 
-    async def transact(self, op: Callable[[Txn, EditContext], T]) -> T:
+    async def transact[T](self, op: Callable[[Txn, EditContext], T]) -> T:
         for _ in range(2):
             txn = self.view.begin()
             result = op(txn, EditContext(self.site, 1, self.new_ino, lambda _: False))
@@ -142,7 +141,7 @@ class MemoryVolume:
                 return result
         raise Contended("two conflicts")
 
-    async def overwrite(self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
+    async def overwrite[T](self, inos: Collection[int], op: Callable[[Txn, EditContext], T]) -> T:
         """The programs buffer nothing."""
         return await self.transact(op)
 

@@ -52,7 +52,7 @@ class Hearsay:
     def killed(self) -> set[Write]:
         return self.dropped | {removal.write for removal in self.removals}
 
-    def __or__(self, other: "Hearsay") -> "Hearsay":
+    def __or__(self, other: Hearsay) -> Hearsay:
         return Hearsay(
             *(a | b for a, b in zip(vars(self).values(), vars(other).values(), strict=True))
         )

@@ -160,7 +160,7 @@ class _Site:
             self.programs.shown = frozenset(self.heard.choices)
         self.programs.step(operation, self.now, self.heard, settled=settled)
 
-    def step(self, peer: "_Site") -> None:
+    def step(self, peer: _Site) -> None:
         """Run the worker until its next `pause`, and start a new cycle if none is running."""
         if self._late is not None and self._random.random() < 0.3:
             self.programs.changes += self.volume.commit(self._late)

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from functools import cache, partial
 from itertools import count
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -24,7 +24,6 @@ from dfs.testing.clusters.chunk_cluster import SimClock, cluster_map, inline
 from dfs.testing.clusters.whole_cluster import WholeCluster
 from dfs.testing.simulator.network import SimEndpoint, SimNetwork
 
-T = TypeVar("T")
 VOLUME = "v"
 DISTANCE = 0.05  # seconds that a message takes between sites
 _REMOTE = "from "  # begins the names of other sites' endpoints
@@ -90,7 +89,7 @@ class SimulatedSite:
         name: str,
         world: WholeCluster,
         network: _SiteNetwork,
-        sites: dict[str, "SimulatedSite"],
+        sites: dict[str, SimulatedSite],
     ) -> None:
         self.name = name
         self.world = world
@@ -163,12 +162,14 @@ class SimulatedSite:
     def connect(self) -> Cluster:
         return self.world.connect(f"client{next(self._clients)}")
 
-    async def operate(self, command: Callable[..., Awaitable[T]], *args: Any, **options: Any) -> T:
+    async def operate[T](
+        self, command: Callable[..., Awaitable[T]], *args: Any, **options: Any
+    ) -> T:
         """Call a function of a registry and a volume's name, as a command does."""
         async with open_registry(self.connect()) as volumes:
             return await command(volumes, VOLUME, *args, **options)
 
-    async def add(self, other: "SimulatedSite", role: str, *, overwrite: bool = False) -> None:
+    async def add(self, other: SimulatedSite, role: str, *, overwrite: bool = False) -> None:
         """Make another cluster a site or mirror of the volume."""
         async with open_registry(self.connect()) as here, open_registry(other.connect()) as there:
             ends = LinkEnd(here, VOLUME, self.name), LinkEnd(there, VOLUME, other.name)

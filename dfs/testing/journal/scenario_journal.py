@@ -114,7 +114,7 @@ def _host_class(mutant: str | None) -> type[JournalHost]:
 class JournalMachine:
     """A node: its disk, which outlives crashes, and its running process."""
 
-    def __init__(self, world: "JournalWorld", number: int) -> None:
+    def __init__(self, world: JournalWorld, number: int) -> None:
         self.world = world
         self.number = number
         random = Random(world.random.random())

@@ -88,7 +88,7 @@ class KvWorld(KvEnvironment, Protocol):
     """The part of `KvSimulation` that clients, faults and checks use."""
 
     nodes: dict[int, KvSimNode]
-    clients: list["KvSimClient"]
+    clients: list[KvSimClient]
     operations: dict[Any, KvSimOperation]
     writes: dict[bytes, RecordedWrite]
     rows: list[bytes]

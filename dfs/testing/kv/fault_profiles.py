@@ -35,7 +35,7 @@ class FaultProfile:
     faults: dict[str, float] = field(default_factory=dict)
 
     @classmethod
-    def random(cls, random: Random) -> "FaultProfile":
+    def random(cls, random: Random) -> FaultProfile:
         theme = cls()
         if random.random() < 0.65:
             theme.moves = random.choice((0.1, 0.4, 1.0))

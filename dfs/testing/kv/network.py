@@ -26,7 +26,7 @@ class NetworkConditions:
     latest: float = 5.0
 
     @classmethod
-    def random(cls, random: Random) -> "NetworkConditions":
+    def random(cls, random: Random) -> NetworkConditions:
         return cls(
             drop=random.choice((0.0, 0.01, 0.05, 0.2)),
             duplicate=random.choice((0.0, 0.02, 0.1)),

@@ -104,7 +104,7 @@ class KvOracle:
             found = self.rows[row] = RowHistory()
         return found
 
-    def write(self, row: bytes, value: bytes | None, saw: "Seen | None") -> RecordedWrite:
+    def write(self, row: bytes, value: bytes | None, saw: Seen | None) -> RecordedWrite:
         """Record a new write; if `saw` is None, it supersedes what its coordinator reads."""
         history = self.history(row)
         number = self._count
@@ -155,7 +155,7 @@ class KvOracle:
             if hlc <= newest.get(actor, 0) and d.exposed
         ]
 
-    def past(self, writes: Iterable[RecordedWrite]) -> "Seen":
+    def past(self, writes: Iterable[RecordedWrite]) -> Seen:
         """Return the writes together with their possible and their certain causal past."""
         may = sure = 0
         for w in writes:
@@ -287,7 +287,7 @@ class KvOracle:
         possibly_seen, _ = self.past(d.write for d in self.seen_by(history, register[F_VECTOR]))
         history.purged |= possibly_seen
 
-    def returned(self, row: bytes, values: Iterable[bytes], vector: Vector) -> "Seen":
+    def returned(self, row: bytes, values: Iterable[bytes], vector: Vector) -> Seen:
         """Check that a read's values belong to the row, and return their causal past."""
         history = self.history(row)
         writes = []
@@ -299,9 +299,7 @@ class KvOracle:
         writes += [d.write for d in self.seen_by(history, vector) if d.write.value is None]
         return self.past(writes)
 
-    def read(
-        self, row: bytes, values: Iterable[bytes], vector: Vector, began: "ReadFloor"
-    ) -> "Seen":
+    def read(self, row: bytes, values: Iterable[bytes], vector: Vector, began: ReadFloor) -> Seen:
         """Check `fresh` and `dead` for a strict read, and return its causal past."""
         values = tuple(values)
         history = self.history(row)
@@ -331,7 +329,7 @@ class KvOracle:
                     f"{_numbers(write.must & ~write.saw)}"
                 )
 
-    def floor(self, row: bytes) -> "ReadFloor":
+    def floor(self, row: bytes) -> ReadFloor:
         """Return what a read that begins now must reflect."""
         history = self.history(row)
         return ReadFloor(history.known, history.dead)

@@ -137,7 +137,7 @@ def _apply_mutant(mutant: str | None) -> None:
 class _Client:
     """One client: a session that sends one request at a time, and its watch."""
 
-    def __init__(self, run: "_Run", number: int) -> None:
+    def __init__(self, run: _Run, number: int) -> None:
         self.run = run
         self.number = number
         self.random = Random(run.random.random())

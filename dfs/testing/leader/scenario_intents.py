@@ -90,7 +90,7 @@ class _Lineage(SessionRecovery):
 class VolumeWriters:
     """The writers of one volume and their observations."""
 
-    def __init__(self, run: "IntentsRun", volume: bytes) -> None:
+    def __init__(self, run: IntentsRun, volume: bytes) -> None:
         self.volume = volume
         self.states: dict[Name, State] = {}
         self.synced: dict[int, int] = {}  # session -> its last synced operation

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from random import Random
-from typing import Any, Literal, NamedTuple, TypeVar, TypeVarTuple
+from typing import Any, Literal, NamedTuple
 from unittest import mock
 
 import trio
@@ -52,8 +52,6 @@ from dfs.volume import entries
 from dfs.wire.reports.gc_status import GcCycleResult
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 CAPACITY = 64 << 30  # bytes of a new disk
 SCALE = 64  # bytes of space that a stored byte takes, so that a few chunks can fill a disk
@@ -115,7 +113,7 @@ class FailingDisk(SimDisk):
     def take(self, growth: int, name: str) -> None:
         """Never refuse, because a real daemon has a reserve for the writes that it admits."""
 
-    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run[*Ts, T](self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         if self.fault == "hung":
             await trio.sleep_forever()
         return await super().run(fn, *args)
@@ -135,7 +133,7 @@ class HostClock(SimClock):
 class SimDaemon:
     """The process of one member, and its disk."""
 
-    def __init__(self, room: "MachineRoom", member: ClusterNode) -> None:
+    def __init__(self, room: MachineRoom, member: ClusterNode) -> None:
         self.member = member
         self.role = METADATA if member.metadata_addr else CHUNK
         self.service: Any = None  # of the last process that has served from this disk
@@ -250,7 +248,7 @@ class SimDaemon:
 class SimDiskHost(DiskHost):
     """A machine as `dfs node disk` sees it."""
 
-    def __init__(self, room: "MachineRoom", directory: Path) -> None:
+    def __init__(self, room: MachineRoom, directory: Path) -> None:
         super().__init__(ClusterDir(directory), directory)
         self._room = room
 

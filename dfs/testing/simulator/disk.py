@@ -24,17 +24,16 @@ bit.  `rate` limits the bytes per second, and `hang` stops the disk.  Both delay
 from collections.abc import Callable, Sequence
 from math import inf
 from random import Random
-from typing import Literal, TypeVar
+from typing import Literal
 
 import outcome
 import trio
 
 from dfs.base.buffers import PAGE
 from dfs.disk.real import register
-from dfs.env import Buffer, Ts
+from dfs.env import Buffer
 from dfs.errors import DiskFull, NotFound, StoreFailed
 
-T = TypeVar("T")
 Kind = Literal["read", "write", "sync"]
 UNLIMITED = 1 << 40
 BLOCK = 4096  # what a punched hole must cover to give space back
@@ -154,7 +153,7 @@ class SimFile:
 
     __slots__ = ("_disk", "_generation", "_inode", "_name")
 
-    def __init__(self, disk: "SimDisk", name: str, inode: _Inode) -> None:
+    def __init__(self, disk: SimDisk, name: str, inode: _Inode) -> None:
         self._disk = disk
         self._generation = disk.generation
         self._name = name
@@ -470,7 +469,7 @@ class SimDisk:
         """Return `sim:NUMBER/name`, which `dfs.disk.real.disk_at` resolves."""
         return f"{self._path}/{name}" if name else self._path
 
-    async def run(self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run[*Ts, T](self, fn: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `fn` inline, at a random moment within a random delay."""
         generation = self.generation
         delay = self._random.random() * self.sync_delay

@@ -33,7 +33,7 @@ class LinkDirection:
 class SimLink:
     """A full-duplex cable between the endpoints in `names` and all others."""
 
-    def __init__(self, traffic: "LinkTraffic", rate: float, names: Iterable[str]) -> None:
+    def __init__(self, traffic: LinkTraffic, rate: float, names: Iterable[str]) -> None:
         self.names = set(names)
         self.up = LinkDirection(rate)
         self.down = LinkDirection(rate)
@@ -77,7 +77,7 @@ class SimConnection:
 
     def __init__(
         self,
-        traffic: "LinkTraffic",
+        traffic: LinkTraffic,
         traffic_class: TrafficClass,
         client: str,
         server: str,

@@ -160,7 +160,7 @@ class SimNetwork:
         result: bool | None = await self._manager.__aexit__(kind, error, trace)
         return result
 
-    def endpoint(self, name: str, *, clock: Clock | None = None) -> "SimEndpoint":
+    def endpoint(self, name: str, *, clock: Clock | None = None) -> SimEndpoint:
         """Create the endpoint `name`; an existing one of that name is closed, as in a restart."""
         if name in self._endpoints:
             self._endpoints[name].close()
@@ -220,7 +220,7 @@ class SimNetwork:
         return self.random.uniform(*self.delay)
 
     def _post(
-        self, source: "SimEndpoint", target: "SimEndpoint", label: str, fn: Any, *args: Any
+        self, source: SimEndpoint, target: SimEndpoint, label: str, fn: Any, *args: Any
     ) -> None:
         """Send one message: `fn(*args)` runs at the target zero, one or two times."""
         counts = self.counts
@@ -244,14 +244,14 @@ class SimNetwork:
             arrive = self._queue if target.name in self.processors else self._arrive
             self.timers.at(when, arrive, source, target, label, fn, args)
 
-    def _queue(self, source: "SimEndpoint", target: "SimEndpoint", *message: Any) -> None:
+    def _queue(self, source: SimEndpoint, target: SimEndpoint, *message: Any) -> None:
         when = self.processors[target.name].take()
         self.timers.at(when, self._arrive, source, target, *message)
 
     def _arrive(
         self,
-        source: "SimEndpoint",
-        target: "SimEndpoint",
+        source: SimEndpoint,
+        target: SimEndpoint,
         label: str,
         fn: Callable[..., None],
         args: tuple[Any, ...],
@@ -264,7 +264,7 @@ class SimNetwork:
         self.fingerprint = crc32(trace.encode(), self.fingerprint)
         fn(*args)
 
-    def _forget(self, gone: "SimEndpoint") -> None:
+    def _forget(self, gone: SimEndpoint) -> None:
         """Unregister a crashed endpoint, and let some of its callers notice."""
         self.traffic.apply_cuts()
         for address in [a for a, e in self._listeners.items() if e is gone]:
@@ -291,7 +291,7 @@ class _Pending:
 
     def __init__(
         self,
-        source: "SimEndpoint",
+        source: SimEndpoint,
         stream: int,
         address: str,
         method: str,
@@ -533,7 +533,7 @@ class SimEndpoint:
         if pending is not None:
             pending.on_reply(error)
 
-    def _peer_gone(self, gone: "SimEndpoint") -> None:
+    def _peer_gone(self, gone: SimEndpoint) -> None:
         network = self.network
         for stream, pending in list(self._pending.items()):
             if pending.target is gone and network.random.random() < network.reset:
@@ -555,7 +555,7 @@ class SimEndpoint:
     # ------------------------------------------------------------------------------------- links
 
     def _connect(
-        self, address: str, target: "SimEndpoint", priority: int, size: int
+        self, address: str, target: SimEndpoint, priority: int, size: int
     ) -> SimConnection | None:
         """The connection for a message, or None if it crosses no link."""
         network = self.network
@@ -581,7 +581,7 @@ class SimEndpoint:
         self._watch(connection)
         return connection
 
-    def _check(self, pending: "_Pending", timeout: float) -> None:
+    def _check(self, pending: _Pending, timeout: float) -> None:
         """Fail a request if it has been silent for too long, or else look again."""
         now = trio.current_time()
         deadline = pending.moved_at() + timeout
@@ -645,7 +645,7 @@ class SimEndpoint:
 
     def _serve_one(
         self,
-        source: "SimEndpoint",
+        source: SimEndpoint,
         stream: int,
         address: str,
         meta: bytes,
@@ -688,7 +688,7 @@ class SimEndpoint:
             self._reply(source, stream, method, made)
 
     def _made(
-        self, source: "SimEndpoint", stream: int, method: str, answer: Reply | Exception
+        self, source: SimEndpoint, stream: int, method: str, answer: Reply | Exception
     ) -> None:
         if isinstance(answer, Exception):
             self._refuse(source, stream, method, answer)
@@ -696,7 +696,7 @@ class SimEndpoint:
             self._reply(source, stream, method, answer)
 
     async def _finish(
-        self, source: "SimEndpoint", stream: int, method: str, made: Awaitable[Reply]
+        self, source: SimEndpoint, stream: int, method: str, made: Awaitable[Reply]
     ) -> None:
         try:
             reply = await made
@@ -705,7 +705,7 @@ class SimEndpoint:
         else:
             self._reply(source, stream, method, reply)
 
-    def _refuse(self, source: "SimEndpoint", stream: int, method: str, error: Exception) -> None:
+    def _refuse(self, source: SimEndpoint, stream: int, method: str, error: Exception) -> None:
         if not isinstance(error, DfsError):
             if self.network.strict:
                 raise error
@@ -714,13 +714,13 @@ class SimEndpoint:
             meta = _encode(to_wire(error))
             self._post_reply(source, stream, method, False, meta, b"")
 
-    def _reply(self, source: "SimEndpoint", stream: int, method: str, reply: Reply) -> None:
+    def _reply(self, source: SimEndpoint, stream: int, method: str, reply: Reply) -> None:
         if stream:
             result, data = reply
             self._post_reply(source, stream, method, True, _encode(result), _joined(data))
 
     def _post_reply(
-        self, source: "SimEndpoint", stream: int, method: str, ok: bool, meta: bytes, data: bytes
+        self, source: SimEndpoint, stream: int, method: str, ok: bool, meta: bytes, data: bytes
     ) -> None:
         if self.closed:
             return

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 import trio.testing
@@ -11,10 +11,8 @@ from dfs.cluster.formats import PLAIN
 from dfs.errors import leaves
 from dfs.testing.simulator.configuration import choose_configuration, configured
 
-T = TypeVar("T")
 
-
-def run_seeded(fn: Callable[..., Awaitable[T]], *args: Any, seed: int) -> T:
+def run_seeded[T](fn: Callable[..., Awaitable[T]], *args: Any, seed: int) -> T:
     """Call `trio.run(fn, *args)` on a virtual clock that jumps whenever all tasks wait.
 
     The order of tasks is reproducible, through the switch that trio's own test suite uses.
@@ -24,7 +22,7 @@ def run_seeded(fn: Callable[..., Awaitable[T]], *args: Any, seed: int) -> T:
     return trio.run(fn, *args, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def run_scenario(
+def run_scenario[T](
     fn: Callable[..., Awaitable[T]], *args: Any, seed: int, oldest_format: int = PLAIN
 ) -> T:
     """Like `run_seeded`, in the configuration that `choose_configuration` gives to the seed."""

@@ -7,7 +7,7 @@ from typing import Any
 from unittest import mock
 
 # A class or module, the name of its function, and a replacement that gets the original first.
-Wrapper = tuple[Any, str, Callable[..., Any]]
+Wrapper = tuple[object, str, Callable[..., Any]]
 
 
 def _bind(function: Callable[..., Any], real: Any) -> Callable[..., Any]:

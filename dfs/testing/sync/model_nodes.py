@@ -7,7 +7,7 @@ executes a protocol without interruption, and `scenario_sync` interleaves protoc
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from dfs.base.hashing import digest
 from dfs.cluster.map import ClusterMap
@@ -35,7 +35,6 @@ from dfs.testing.kv.store import cut_page
 from dfs.testing.sync.answering import answer_call
 from dfs.wire.message_format import WireTuple
 
-T = TypeVar("T")
 Op = tuple[bytes, bytes | None]
 Loss = tuple[bytes, bytes, str]
 
@@ -268,7 +267,7 @@ def row_in(partition: int, name: bytes) -> bytes:
     return row
 
 
-def run(
+def run[T](
     nodes: dict[int, SyncNode],
     number: int,
     steps: Steps[T],

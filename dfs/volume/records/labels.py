@@ -19,7 +19,7 @@ def _fields(*kinds: type) -> HasForm:
     def has_form(value: object) -> bool:
         if not isinstance(value, tuple) or len(value) != len(kinds):
             return False
-        return all(map(isinstance, value, kinds))
+        return all(map(isinstance, value, kinds, strict=True))
 
     return has_form
 

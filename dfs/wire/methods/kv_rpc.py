@@ -64,7 +64,7 @@ class KvGetReply(NamedTuple):
     info: KvReplyInfo
 
 
-def _read_needs(request: "KvGetRequest | KvScanRequest") -> Permission:
+def _read_needs(request: KvGetRequest | KvScanRequest) -> Permission:
     """A user needs a grant for the key, and may only use the space of users' keys."""
     return Permission.READ_KEY if request.space == USER_SPACE else Permission.OPERATOR
 

@@ -11,13 +11,11 @@ With O_SYNC, they need a second sync, which an asynchronous write does not get.
 
 import os
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from dfs.client.filesystem import FileSystem
 from dfs.fuse.cache.pages.appends import LONG_WRITE
 from dfs.fuse.protocol import UNCACHED
 
-T = TypeVar("T")
 DURABLE = os.O_DIRECT | os.O_DSYNC  # O_SYNC includes the bit of O_DSYNC
 
 
@@ -62,7 +60,7 @@ class DirectWrites:
         self._handles.add(handle)
         await self._fs.fsync(handle)
 
-    async def set_times(self, ino: int, change: Awaitable[T]) -> T:
+    async def set_times[T](self, ino: int, change: Awaitable[T]) -> T:
         """Await a change of only a file's times, and note if nothing else is left to sync."""
         session = self._fs.session
         files = self._fs.files

@@ -32,7 +32,7 @@ class WaitingWrite:
 class _FileWatch:
     drops: int = 0  # that are running
     span: range = range(0)  # covers all READs since the last write(2)
-    unanswered: list["WatchedRead"] = field(default_factory=list)
+    unanswered: list[WatchedRead] = field(default_factory=list)
     # Only pyfuse3 can have several, because it does not tell write-backs from a write(2).
     waiting: list[WaitingWrite] = field(default_factory=list)
 

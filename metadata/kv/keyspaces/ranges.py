@@ -63,7 +63,7 @@ class RowSpan(NamedTuple):
         """Raises `InvalidArgument` if `start` is no position among the rows of keys."""
         return partition_of_row(self.start[: HEAD + 1])
 
-    def beyond(self, row: bytes) -> "RowSpan":
+    def beyond(self, row: bytes) -> RowSpan:
         """What remains once a scan has passed a row."""
         if self.reverse:
             return RowSpan(self.start, min(self.end, row), self.reverse)

@@ -28,7 +28,7 @@ from dfs.metadata.leader.dispatch.local_volumes import LocalVolumes
 from dfs.rpc import calls
 from dfs.rpc.peers import peers_of
 from dfs.wire.message_format import WireTuple
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.method import Method
 from dfs.wire.methods import node_rpc, session_rpc
 from dfs.wire.methods.session_rpc import RelayRequest
 
@@ -74,7 +74,7 @@ class RequestForwarder:
         self._failover = failover
         self._peers = peers_of(env.rpc, env.clock)
 
-    async def forward(
+    async def forward[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         target: NodeNumber,
         method: Method[RequestT, ReplyT],
@@ -130,7 +130,7 @@ class RequestForwarder:
         self._peers.answered(METADATA, target)
         return reply
 
-    async def _call_for(
+    async def _call_for[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         user: RestrictedUser | None,
         address: str,
@@ -153,7 +153,7 @@ class RequestForwarder:
                 return await calls.forward(rpc, address, session_rpc.RELAY, relay, timeout=timeout)
         return await calls.forward(rpc, address, method, request, timeout=timeout)
 
-    async def serve_without_journal(
+    async def serve_without_journal[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         method: Method[RequestT, ReplyT],
         request: RequestT,

@@ -32,13 +32,16 @@ from dfs.metadata.leader.routed_methods import SESSION_ARGUMENTS
 from dfs.metadata.leader.service import VolumeService
 from dfs.metadata.leader.term import OwnershipLost
 from dfs.rpc import calls
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods.session_rpc import LEADER_IS_SENDING
 
 SLOW_LINK_POLL = 0.2  # seconds between the attempts of a request behind a slow entry
 MAX_HANDLING = 30.0  # seconds, whatever deadline the caller has
 
-Local = Callable[[VolumeService, RequestT], Awaitable[ReplyT]]
+type Local[RequestT: WireTuple, ReplyT: WireTuple] = Callable[
+    [VolumeService, RequestT], Awaitable[ReplyT]
+]
 
 
 def _waits_for_link(replica: VolumeReplica) -> bool:
@@ -66,7 +69,7 @@ class LeaderRouter:
         self._failover = failover
         self._forwarder = forwarder
 
-    def route(
+    def route[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         method: Method[RequestT, ReplyT],
         local: Local[RequestT, ReplyT],
@@ -90,7 +93,7 @@ class LeaderRouter:
         admitted = user is None or session_owners.owns_open_session(user, core, sid)
         return service if admitted and sid not in core.evicted else None
 
-    async def serve(
+    async def serve[RequestT: WireTuple, ReplyT: WireTuple](
         self,
         ctx: RequestContext,
         method: Method[RequestT, ReplyT],

@@ -170,7 +170,7 @@ class SessionHandlers:
         if (service := self._router.service_nowait(ctx, request.volume, request.sid)) is not None:
             later: Deferred[CommitReply] = Deferred()
 
-            def decided(answer: "CommitReply | DfsError") -> None:
+            def decided(answer: CommitReply | DfsError) -> None:
                 if isinstance(answer, tuple):
                     later.answer((answer, b""))
                 elif isinstance(answer, UNDECIDED) and self._volumes.nursery is not None:

@@ -61,7 +61,7 @@ class ThinFeed:
 
     def start_omitting(self, sid: SessionId) -> None:
         """Send the session thin parts of all authors from now on."""
-        known = self._follows | {sid: set()}
+        known = self._follows | {sid: set[SessionId]()}
         self._follows = {each: known[each] for each in known if each in self._core.sessions}
 
     def entries_for(

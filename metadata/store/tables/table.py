@@ -119,7 +119,7 @@ class SSTable:
         self.on_load: Callable[[SSTable, int], None] | None = None
         self.on_filter_load: Callable[[SSTable, int], None] | None = None
 
-    def cut(self, first: bytes) -> "SSTable":
+    def cut(self, first: bytes) -> SSTable:
         """The same file, without the keys below `first`."""
         other = copy(self)
         other.meta = self.meta._replace(first=first)

@@ -97,7 +97,7 @@ async def leader_of(store, volume_id):
                     (status,), _ = await store.cluster.rpc.call(
                         node.metadata_addr, "node.status", timeout=10
                     )
-                except (Unreachable, DeadlineExceeded):  # It is slow, or has just been restarted.
+                except Unreachable, DeadlineExceeded:  # It is slow, or has just been restarted.
                     continue
                 if (volume_id, node.number) in {row[::2] for row in status["volumes"]}:
                     return node.name

@@ -114,7 +114,7 @@ def test_a_stripe_is_restored_although_every_fragment_is_damaged(paged, spacing)
     good = [b"".join(part) for part in parts]
     body = ChunkHeader.parse(good[0]).size + 1000
     places = [body + spacing, body, body + spacing + 2000]
-    damaged = dict(enumerate(map(flipped, good, places)))
+    damaged = dict(enumerate(map(flipped, good, places, strict=True)))
     for index, fragment in damaged.items():
         siblings = {i: copy for i, copy in damaged.items() if i != index}
         assert salvage.merge(fragment_id(stripe_id, index), [fragment], siblings) == good[index]

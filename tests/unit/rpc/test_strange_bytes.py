@@ -66,7 +66,7 @@ async def test_a_broken_tls_handshake_ends_only_its_connection(credential, elsew
 def test_records_of_users(data):
     try:
         grants = merge_siblings((data,))
-    except (Corrupt, DfsError):
+    except Corrupt, DfsError:
         return
     assert grants is None or isinstance(grants, Grants)
 

@@ -131,7 +131,7 @@ class RecordReader(AsyncIterator[list[ClusterRecord]]):
         what = f"part {self.number} of backup {backup.name}"
         try:
             return await self._read_part(position, what)
-        except (Corrupt, WrongVersion):
+        except Corrupt, WrongVersion:
             with suppress(Corrupt, NotFound):  # The error of the part says more.
                 spare = await read_spare(self._store, backup, self.number, self._identities)
                 return decode_part(position, spare, what)

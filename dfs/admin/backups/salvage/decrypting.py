@@ -65,7 +65,7 @@ def _file_key(secret_key: str, ephemeral: bytes, wrapped: bytes) -> bytes | None
         salt = share + private.public_key().public_bytes_raw()
         key = HKDF(SHA256(), 32, salt, b"age-encryption.org/v1/X25519").derive(shared)
         return ChaCha20Poly1305(key).decrypt(bytes(12), body, None)
-    except (InvalidTag, ValueError, binascii.Error):  # It is for another key, or damaged.
+    except InvalidTag, ValueError, binascii.Error:  # It is for another key, or damaged.
         return None
 
 

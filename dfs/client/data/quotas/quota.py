@@ -351,7 +351,7 @@ class Quota(VolumeLimits):
             # A file that is committed after each write would never use a credit.
             if file.reserved and start >= file.buffer.end:
                 self._grant_credit(file, room)
-        except (Missing, FsError):
+        except Missing, FsError:
             return None  # `admit_write` fetches what is missing, or raises the error.
         return growth
 

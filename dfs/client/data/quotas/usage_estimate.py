@@ -52,7 +52,7 @@ class HeldTotals(NamedTuple):
     inodes: int = 0
     size: int = 0  # the sum of the file sizes
 
-    def plus(self, other: "HeldTotals", sign: int = 1) -> "HeldTotals":
+    def plus(self, other: HeldTotals, sign: int = 1) -> HeldTotals:
         """Return the sum, or with `sign` -1 the difference."""
         return HeldTotals(
             self.held + sign * other.held,

@@ -59,7 +59,7 @@ class FallbackScan:
             self._candidate = root
         try:
             found, after = await self._search(root)
-        except (NotFound, NoQuorum):
+        except NotFound, NoQuorum:
             if not self._clean:
                 raise
             self._clean = b""  # That tree may have been collected.

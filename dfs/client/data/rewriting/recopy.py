@@ -107,7 +107,7 @@ class ChunkExtentScan:
         self._session = session
         self._after = b""
 
-    def __aiter__(self) -> "ChunkExtentScan":
+    def __aiter__(self) -> ChunkExtentScan:
         return self
 
     async def __anext__(self) -> list[ExtentToRecopy]:

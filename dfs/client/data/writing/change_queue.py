@@ -11,7 +11,6 @@ program thus cannot wait out an outage and then undo the newer work of another c
 """
 
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -19,8 +18,6 @@ from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.tasks import BackgroundTasks, Work
 from dfs.client.scheduler.demand import as_one_call
-
-T = TypeVar("T")
 
 
 async def wait_for_changes(file: OpenFile) -> None:
@@ -36,7 +33,7 @@ class ChangeQueues:
         self._table = table
         self._tasks = tasks
 
-    async def run(self, file: OpenFile, change: Work[T]) -> T:
+    async def run[T](self, file: OpenFile, change: Work[T]) -> T:
         """Queue a change, and return its result or raise its error."""
         file.queued += 1
         with as_one_call():  # The changes ahead of this one may wait for the same outage.

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
 from operator import attrgetter
-from typing import TypeVar
 
 import trio
 
@@ -84,7 +83,6 @@ _APPEND_LOCK = RangeLock(0, END, EXCLUSIVE, (NO_SESSION, 1))
 _Result = tuple[int, bool]  # (the file's new size, whether the written range is fragmented)
 
 _Then = Callable[[Txn], None]
-T = TypeVar("T")
 
 
 class WriteRoute(Enum):
@@ -249,7 +247,7 @@ class FileCommitter:
             if not self.commit_nowait(file, finished=finished):
                 await self.commit(file)
 
-    async def commit_and_change(self, ino: int, change: Callable[[Txn], T]) -> T:
+    async def commit_and_change[T](self, ino: int, change: Callable[[Txn], T]) -> T:
         """Commit the inode's writes and then `change`, in one transaction if that saves a request.
 
         `change` may fail only if the inode is gone.

@@ -6,7 +6,6 @@ crash, the name would stay without it, and the file that it replaced would be go
 """
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import TypeVar
 
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.writing.commits import FileCommitter
@@ -16,8 +15,6 @@ from dfs.client.posix.attributes import get_inode
 from dfs.volume import items
 from dfs.volume.grants.coverage import ancestry
 from dfs.volume.view import Txn, View
-
-T = TypeVar("T")
 
 
 class _MustCommitFirst(Exception):
@@ -49,7 +46,7 @@ class EarlierWrites:
         if dirty := _moved_among(txn, moved, self._files):
             raise _MustCommitFirst([self._files[ino] for ino in dirty])
 
-    async def precede(self, transact: Callable[[], Awaitable[T]]) -> T:
+    async def precede[T](self, transact: Callable[[], Awaitable[T]]) -> T:
         """Run a transaction, and before it the commits that `require_committed` asks for."""
         while True:
             try:

@@ -36,7 +36,7 @@ class UpdateAnnouncement(NamedTuple):
         return items.encode_xattr(pack(tuple(self)))
 
     @classmethod
-    def decode(cls, value: bytes) -> "UpdateAnnouncement":
+    def decode(cls, value: bytes) -> UpdateAnnouncement:
         """Parse a stored value."""
         return cls(*unpack(items.decode_xattr(value)))
 

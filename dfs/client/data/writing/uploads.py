@@ -4,7 +4,7 @@ import errno
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from math import inf
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -21,7 +21,6 @@ from dfs.client.scheduler.lane import Lane
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, DiskFull, NoQuorum
 
-T = TypeVar("T")
 # Writers may be this far ahead of the link. That is what `close` and an unlock have to wait for.
 BACKLOG_TIME = 1.0  # seconds
 MIN_BACKLOG, MAX_BACKLOG = 8 << 20, 32 << 20  # bytes; the link needs a second chunk to stay busy
@@ -141,7 +140,7 @@ class ChunkUploader:
         put = partial(self.chunks.put_prepared, prepared, durable=durable, least=least)
         return await self._retry_for_space(put)
 
-    async def _retry_for_space(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_for_space[T](self, request: Callable[[], Awaitable[T]]) -> T:
         deadline = trio.current_time() + SPACE_TIMEOUT
         while True:
             try:

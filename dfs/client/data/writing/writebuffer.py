@@ -50,7 +50,7 @@ class DirtySegment:
 
     __slots__ = ("at", "length", "source", "start")
 
-    def __init__(self, start: int, length: int, source: "Buffer | ChunkUpload", at: int) -> None:
+    def __init__(self, start: int, length: int, source: Buffer | ChunkUpload, at: int) -> None:
         self.start = start
         self.length = length
         self.source = source
@@ -164,7 +164,7 @@ class WriteBuffer:
         self.loose[number] += len(data)
         return True
 
-    def _place(self, start: int, length: int, source: "Buffer | ChunkUpload", at: int) -> None:
+    def _place(self, start: int, length: int, source: Buffer | ChunkUpload, at: int) -> None:
         """Insert data over the existing segments, split at window boundaries."""
         number = start // WINDOW
         edge = (number + 1) * WINDOW

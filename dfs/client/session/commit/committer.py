@@ -263,7 +263,7 @@ class Committer:
         token = self._direct_request = object()
         asked_at = self._clock.monotonic()
 
-        def on_reply(reply: "CommitReply | DfsError") -> None:
+        def on_reply(reply: CommitReply | DfsError) -> None:
             if token is self._direct_request:  # Otherwise the session has ended in the meantime.
                 self._direct_request = None
                 self._on_direct_reply(batch, asked_at, reply)

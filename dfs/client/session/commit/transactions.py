@@ -3,7 +3,6 @@
 import errno
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -24,7 +23,6 @@ from dfs.volume.trees.tree import Missing
 from dfs.volume.validation import sets_limits
 from dfs.volume.view import Tally, Txn
 
-T = TypeVar("T")
 Change = tuple[bytes, bytes | None]  # a key and its new value; None deletes the key
 INHERIT = 5.0  # seconds that `redo` waits for the predecessor's write lease
 FASTER = 3  # conflicts after which `run` awaits `turn`
@@ -52,7 +50,7 @@ class TransactionRunner:
         self._own_leases = state.own_leases
         self._untallied: dict[Tally, CommitTrace] = {}  # of the submitted transactions
 
-    async def run(
+    async def run[T](
         self,
         op: Callable[[Txn], T],
         oldest: int,
@@ -201,7 +199,7 @@ class TransactionRunner:
         if 0 < oldest < self._state.min_gc_epoch:
             raise Outdated("a GC cycle has started since the chunks were stored")
 
-    def _try_locally(
+    def _try_locally[T](
         self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True, expired: bool = False
     ) -> tuple[T] | None:
         """`LeaseGuard.try_locally`, and `wake` the commit task if that has changed anything."""
@@ -233,7 +231,9 @@ class TransactionRunner:
         txn.keys[items.LEASES_KEY] = None
         return oplocks
 
-    def run_nowait(self, op: Callable[[Txn], T], oldest: int, *, settling: bool) -> tuple[T] | None:
+    def run_nowait[T](
+        self, op: Callable[[Txn], T], oldest: int, *, settling: bool
+    ) -> tuple[T] | None:
         """See `Session.transact_nowait`."""
         pending = self._pending
         if pending.lease_kind is WriteLeaseKind.NONE or pending.backlogged:

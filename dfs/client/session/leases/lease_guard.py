@@ -23,7 +23,6 @@ import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from math import inf
-from typing import TypeVar
 
 from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.session.leases.lease_planner import SharedWish
@@ -44,7 +43,6 @@ from dfs.volume.localtxn import LocalTxn, TrackedTxn
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import Txn
 
-T = TypeVar("T")
 _ADMIN = items.ADMIN_INO.to_bytes(8)
 _SHARED = (items.ORPHAN, items.USAGE)  # the items of inode 0 that a subtree lease may change
 
@@ -137,7 +135,7 @@ class LeaseGuard:
         since = began - FRESH_SECONDS
         return {root: ino for root, ino in found.items() if flushed.get(root, since - 1) < since}
 
-    async def try_read(self, op: Callable[[Txn], T], began: float) -> tuple[T] | None:
+    async def try_read[T](self, op: Callable[[Txn], T], began: float) -> tuple[T] | None:
         """`(result,)` if the view may answer a read that started at `began`.
 
         Otherwise this waits for what is lacking, and returns None.
@@ -255,7 +253,7 @@ class LeaseGuard:
 
     # ------------------------------------------------------------------ changes
 
-    def try_locally(
+    def try_locally[T](
         self, op: Callable[[Txn], T], oldest: int, *, expired: bool = False
     ) -> tuple[T] | None:
         """Run an operation under the own leases, and apply it; None if they do not suffice.
@@ -428,7 +426,7 @@ class LeaseGuard:
         await self.oplocks.flush([ino for ino in inos if not self.oplocks.holds_file(ino)], set())
 
 
-def attempt(op: Callable[[Txn], T], txn: Txn) -> tuple[tuple[T] | None, DfsError | None]:
+def attempt[T](op: Callable[[Txn], T], txn: Txn) -> tuple[tuple[T] | None, DfsError | None]:
     """Run an operation; returns `(result,)` or its error. `Missing` propagates."""
     try:
         return (op(txn),), None

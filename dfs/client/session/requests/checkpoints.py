@@ -55,7 +55,7 @@ async def force_checkpoint(
             reply = await router.ask_any(
                 volume_rpc.MARK, request, timeout=2 * ATTEMPT_TIMEOUT, waits=LEADER_WAIT
             )
-        except (InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound):
+        except InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound:
             raise
         except DfsError as e:
             last = e

@@ -11,7 +11,8 @@ import trio
 from dfs.base.ids import SessionId
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.errors import DeadlineExceeded, DfsError, NotFound, UnknownMethod
-from dfs.wire.method import Method, ReplyT, RequestT
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method
 from dfs.wire.methods import session_rpc
 from dfs.wire.volume_fields import SessionRequest
 
@@ -62,7 +63,7 @@ async def withdraw(router: VolumeRouter, volume: bytes, mode: str, nonce: bytes)
         log.debug("a session at volume %s may stay open: %s", volume.hex(), e)
 
 
-async def _ask(
+async def _ask[RequestT: WireTuple, ReplyT: WireTuple](
     router: VolumeRouter, method: Method[RequestT, ReplyT], request: RequestT, seconds: float
 ) -> ReplyT:
     """Try each replica once within a time limit; raises the last failure."""
@@ -71,7 +72,7 @@ async def _ask(
         for _ in router.replicas():
             try:
                 return await router.ask_any(method, request, timeout=2 * ATTEMPT_TIMEOUT)
-            except (UnknownMethod, NotFound):
+            except UnknownMethod, NotFound:
                 raise
             except DfsError as e:
                 error = e

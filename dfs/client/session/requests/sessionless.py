@@ -6,14 +6,15 @@ import trio
 
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.errors import DfsError, Forbidden, InvalidArgument, NotFound, UnknownMethod
-from dfs.wire.method import Method, ReplyT, RequestT, by_name
+from dfs.wire.message_format import WireTuple
+from dfs.wire.method import Method, by_name
 
 log = logging.getLogger(__name__)
 
 TIMEOUT = 2 * ATTEMPT_TIMEOUT  # seconds for one attempt, which may include a commit
 
 
-async def ask_until_answered(
+async def ask_until_answered[RequestT: WireTuple, ReplyT: WireTuple](
     router: VolumeRouter,
     method: Method[RequestT, ReplyT],
     args: RequestT,

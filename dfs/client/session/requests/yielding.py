@@ -14,7 +14,7 @@ async def require_yielding_sessions(cluster: Cluster, volume: bytes) -> None:
         address = current.address(METADATA, number)
         try:
             reply, _ = await calls.call(cluster.rpc, address, node_rpc.STATUS, (), timeout=5)
-        except (Unreachable, DeadlineExceeded):
+        except Unreachable, DeadlineExceeded:
             continue  # It cannot serve our session either.
         status = reply.status
         if "disk_fault" not in status:

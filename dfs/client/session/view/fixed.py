@@ -4,7 +4,7 @@ import errno
 import logging
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import trio
 
@@ -21,7 +21,6 @@ from dfs.volume.view import Txn, View
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 MAX_PREFETCH_NODES = 1000  # tree nodes of 8 KiB that `prefetch` requests at most
 _UNCHANGING = InodeRights(
     fresh=True, current=True, protected_until=inf, keeps_place=True, place_until=inf
@@ -86,11 +85,11 @@ class FixedSession(Session):
         """Every inode is current for ever, and none is writable."""
         return _UNCHANGING if self._freshness.is_fresh else _REFUSED
 
-    async def read(self, op: Callable[[Txn], T]) -> T:
+    async def read[T](self, op: Callable[[Txn], T]) -> T:
         """See `Session.read`."""
         return await self.read_tree(self.view.root, op)
 
-    async def read_tree(self, root: bytes, op: Callable[[Txn], T]) -> T:
+    async def read_tree[T](self, root: bytes, op: Callable[[Txn], T]) -> T:
         """Run a read-only operation on any tree of the volume."""
         await self.wait_fresh()
         view = self.view
@@ -127,6 +126,6 @@ class FixedSession(Session):
             )
         return super().unreadable(what, error)
 
-    async def transact(self, op: Callable[[Txn], T], **_options: object) -> NoReturn:
+    async def transact[T](self, op: Callable[[Txn], T], **_options: object) -> NoReturn:
         """Raise `FsError` EROFS."""
         raise fs_error(errno.EROFS, "a restore point of the volume")

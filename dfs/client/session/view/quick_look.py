@@ -9,7 +9,7 @@ ballot after the read began, no other leader can have committed anything before 
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -30,7 +30,6 @@ PAUSE = 2.0  # seconds without quick looks after a failure, times the failures i
 MAX_FAILURES = 15
 
 _Ballot = tuple[int, int]
-_ReplyT = TypeVar("_ReplyT", watch_rpc.LookReply, watch_rpc.ClaimReply)
 
 
 class QuickLook:
@@ -54,7 +53,9 @@ class QuickLook:
             partial(state.router.ask_any, watch_rpc.LOOK, request, timeout=ATTEMPT_TIMEOUT)
         )
 
-    async def confirm(self, ask: Callable[[], Awaitable[_ReplyT]]) -> _ReplyT | None:
+    async def confirm[ReplyT: (watch_rpc.LookReply, watch_rpc.ClaimReply)](
+        self, ask: Callable[[], Awaitable[ReplyT]]
+    ) -> ReplyT | None:
         """The reply of `ask`, or None unless a majority confirms its leader."""
         state = self._state
         router = self._state.router
@@ -66,9 +67,7 @@ class QuickLook:
         promises: dict[int, _Ballot | None] = {}
         arrived = trio.lowlevel.ParkingLot()
 
-        def on_reply(
-            node: int, answer: "tuple[watch_rpc.PromisedReply, Buffer] | DfsError"
-        ) -> None:
+        def on_reply(node: int, answer: tuple[watch_rpc.PromisedReply, Buffer] | DfsError) -> None:
             if isinstance(answer, DfsError):
                 promises[node] = None
             else:

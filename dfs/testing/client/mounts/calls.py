@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from math import inf
 from random import Random
-from typing import TypeVar
 
 import trio
 
@@ -25,8 +24,6 @@ from dfs.testing.client.mounts.history import (
     Vague,
 )
 from dfs.testing.client.mounts.processes import MountPoint, SimulatedMountProcess
-
-T = TypeVar("T")
 
 CELLS = 4  # of a file that is no log
 MAX_AGE = 1.5  # seconds by which a read of an open file may lag
@@ -91,7 +88,7 @@ class ProgramCalls:
         self._history.calls.append(call)
         return call
 
-    async def _make(
+    async def _make[T](
         self, call: MountCall, work: Callable[[SimulatedMountProcess], Awaitable[T]]
     ) -> T:
         patience = inf
@@ -250,7 +247,7 @@ class ProgramCalls:
         """The kernel also closes the files of a program that has failed, unless it has crashed."""
         try:
             yield
-        except (CallAborted, CallRefused):
+        except CallAborted, CallRefused:
             with suppress(CallAborted):
                 await self._close(file, writable=writable)
             raise

@@ -36,7 +36,7 @@ class PromisedChange:
     settled: float = inf  # It precedes each change that begins later, if it takes effect at all.
     durable: float = inf
     seen_by_own_mount: float = inf
-    carries: list["PromisedChange"] = field(default_factory=list)  # a rename's or link's writes
+    carries: list[PromisedChange] = field(default_factory=list)  # a rename's or link's writes
 
     @property
     def published(self) -> float:

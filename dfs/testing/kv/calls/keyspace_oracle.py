@@ -32,9 +32,9 @@ MAX_INCREMENTS = 31  # of one counter
 class SeenWrites(NamedTuple):
     """The writes that a context may cover, those that it covers, and those that a quorum knows."""
 
-    may: frozenset["TypedWrite"] = frozenset()
-    surely: frozenset["TypedWrite"] = frozenset()
-    strongly: frozenset["TypedWrite"] = frozenset()
+    may: frozenset[TypedWrite] = frozenset()
+    surely: frozenset[TypedWrite] = frozenset()
+    strongly: frozenset[TypedWrite] = frozenset()
 
 
 @dataclass(slots=True, eq=False)
@@ -47,7 +47,7 @@ class TypedWrite:
     strong: bool
     began: float
     seen: SeenWrites | None
-    stored_before: frozenset["TypedWrite"]  # stored when it began; empty for a weak call
+    stored_before: frozenset[TypedWrite]  # stored when it began; empty for a weak call
     ended: float = math.inf
     refused: bool = False
     names_ttl: bool = False  # whether an increment has a time to live of its own

@@ -36,7 +36,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import count
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -77,7 +77,6 @@ from dfs.testing.kv.oracle import KvViolation
 from dfs.testing.simulator.seeded import run_judged
 from dfs.testing.simulator.wrapping import wrapped
 
-T = TypeVar("T")
 NAME = "keyspaces"
 MUTANTS = {name: about for name, (about, _) in BROKEN.items()}
 KINDS = (SIBLINGS, LWW, COUNTER, SET)
@@ -90,7 +89,7 @@ LIMITED = Keyspace(b"limited!", ACTIVE, b"limited/", SIBLINGS, ttl=15.0, quota=4
 FILLER = bytes(4000)
 
 
-async def _until(
+async def _until[T](
     rule: str, what: str, attempt: Callable[[], Awaitable[T]], within: float = WAIT_TIMEOUT
 ) -> T:
     """Repeat an attempt until it returns something true."""
@@ -110,7 +109,7 @@ async def _until(
 class _Program:
     """A client, and the context of its last call for each key."""
 
-    def __init__(self, run: "_Run", name: str) -> None:
+    def __init__(self, run: _Run, name: str) -> None:
         self.run = run
         self.name = name
         self.random = run.random

@@ -172,11 +172,11 @@ async def test_a_dead_client_does_not_keep_orphans_for_long():
 async def test_the_quota_of_removed_files_is_reclaimed_on_demand():
     leader = new_leader(quota_bytes=100_000, quota_inodes=10)
     async with filesystem(leader) as a, filesystem(leader, seed=1):
-        for size, names in ((90_000, [b"f"]), (1, [b"%d" % n for n in range(9)])):
+        for size, created in ((90_000, [b"f"]), (1, [b"%d" % n for n in range(9)])):
             for _ in range(3):
-                for name in names:
+                for name in created:
                     await write_file(a, 1, name, b"x" * size)
-                for name in names:
+                for name in created:
                     await a.unlink(1, name)
         async with filesystem(leader, seed=2) as c:
             ino = await write_file(a, 1, b"held", b"x" * 90_000)

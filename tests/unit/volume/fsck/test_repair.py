@@ -380,7 +380,7 @@ def test_a_repair_that_leaves_a_step_out_is_found(monkeypatch, broken):
         damage(state)
         try:
             after, _ = repaired(state)
-        except (KeyError, IndexError, AssertionError):
+        except KeyError, IndexError, AssertionError:
             found += 1
             continue
         found += bool(check(sorted(after.items()), SALT).problems)

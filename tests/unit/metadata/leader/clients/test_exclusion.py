@@ -87,7 +87,7 @@ async def until_open(client, mode):
     while True:
         try:
             await client.open(mode)
-        except (InUse, Busy):
+        except InUse, Busy:
             await trio.sleep(0.2)
         else:
             return trio.current_time() - start

@@ -49,7 +49,7 @@ async def persist(client, request):
             return await client.ask(request), trio.current_time() - start
         except Fenced as e:
             return e, trio.current_time() - start
-        except (Busy, DfsError):
+        except Busy, DfsError:
             await trio.sleep(0.05)
 
 
