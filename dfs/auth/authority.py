@@ -131,15 +131,15 @@ def read(path: Path) -> CertificateAuthority:
         raise ConfigError(f"{path} cannot be read: {e.strerror}") from e
 
 
-def _name(text: str) -> x509.Name:
+def _name(text: str) -> "x509.Name":
     from cryptography import x509
 
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey
-) -> x509.CertificateBuilder:
+    subject: "x509.Name", issuer: "x509.Name", key: "ec.EllipticCurvePublicKey"
+) -> "x509.CertificateBuilder":
     from cryptography import x509
 
     return (
@@ -153,19 +153,21 @@ def _builder(
     )
 
 
-def _signed(builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
+def _signed(
+    builder: "x509.CertificateBuilder", key: "ec.EllipticCurvePrivateKey"
+) -> "x509.Certificate":
     from cryptography.hazmat.primitives.hashes import SHA256
 
     return builder.sign(key, SHA256())
 
 
-def _private(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _private(key: "ec.EllipticCurvePrivateKey") -> bytes:
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def _public(certificate: x509.Certificate) -> bytes:
+def _public(certificate: "x509.Certificate") -> bytes:
     from cryptography.hazmat.primitives.serialization import Encoding
 
     return certificate.public_bytes(Encoding.PEM)

@@ -121,7 +121,7 @@ def read_excerpt(
 
 
 def decode_excerpt(
-    excerpt: Buffer, chunk_id: bytes, offset: int, length: int, sealer: Sealer | None
+    excerpt: Buffer, chunk_id: bytes, offset: int, length: int, sealer: "Sealer | None"
 ) -> Buffer:
     """Return the verified plain bytes of a range. Raises `Corrupt`, or `Forbidden` for no key."""
     view = memoryview(excerpt)

@@ -49,7 +49,7 @@ class Fingerprint(NamedTuple):
 
 
 def block_fingerprint(
-    header: ChunkHeader, offset: int, length: int, sealer: Sealer | None
+    header: ChunkHeader, offset: int, length: int, sealer: "Sealer | None"
 ) -> Fingerprint:
     """Return the fingerprint of a range within a block, from any header but one of parity."""
     number, before = divmod(offset, BLOCK)
@@ -57,7 +57,7 @@ def block_fingerprint(
     return Fingerprint(length, before, header.block_length(number), matches)
 
 
-def _is_block(header: ChunkHeader, number: int, sealer: Sealer | None, data: bytes) -> bool:
+def _is_block(header: ChunkHeader, number: int, sealer: "Sealer | None", data: bytes) -> bool:
     is_compressed = bool(header.stored[number] & COMPRESSED)
     if header.page_index:
         compressor = ZstdCompressor(level=LEVEL) if is_compressed else None
@@ -119,7 +119,7 @@ def range_fingerprint(
     chunk_id: bytes,
     chunk_length: int,
     place: tuple[int, int],
-    sealer: Sealer | None,
+    sealer: "Sealer | None",
 ) -> Fingerprint:
     """Return the fingerprint of an (offset, length) from its result of `range_digests`."""
     offset, length = place

@@ -136,7 +136,7 @@ def encode(
     salt: bytes,
     *,
     compress: bool = True,
-    sealer: Sealer | None = None,
+    sealer: "Sealer | None" = None,
     paged: bool = False,
 ) -> tuple[bytes, list[Buffer]]:
     """Encode plain data, 1 byte to 4 MiB, into `(chunk id, buffers)`; buffers[0] is the header.
@@ -193,7 +193,7 @@ def _encode_sealed(
     length: int,
     salt: bytes,
     compressor: ZstdCompressor | None,
-    sealer: Sealer,
+    sealer: "Sealer",
 ) -> tuple[bytes, list[Buffer]]:
     stored = bytearray()
     digests = bytearray()
@@ -225,7 +225,7 @@ def _encode_paged(
     length: int,
     salt: bytes,
     compressor: ZstdCompressor | None,
-    sealer: Sealer | None,
+    sealer: "Sealer | None",
 ) -> tuple[bytes, list[Buffer]]:
     stored = bytearray()
     digests = bytearray()
@@ -281,7 +281,7 @@ def verify(encoded: Buffer, chunk_id: bytes, into: memoryview | None = None) -> 
     return header
 
 
-def decode(encoded: Buffer, chunk_id: bytes, sealer: Sealer | None = None) -> bytes:
+def decode(encoded: Buffer, chunk_id: bytes, sealer: "Sealer | None" = None) -> bytes:
     """The plain data of a whole encoded chunk, verified; for tools and tests (it copies)."""
     if scheme_of(chunk_id):
         chunk_id = verify(encoded, chunk_id).chunk_id
@@ -290,7 +290,7 @@ def decode(encoded: Buffer, chunk_id: bytes, sealer: Sealer | None = None) -> by
 
 
 def decode_range(
-    answer: Buffer, chunk_id: bytes, offset: int, length: int, sealer: Sealer | None = None
+    answer: Buffer, chunk_id: bytes, offset: int, length: int, sealer: "Sealer | None" = None
 ) -> Buffer:
     """Verified plain bytes `[offset, offset + length)` from a server's answer.
 

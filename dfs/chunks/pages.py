@@ -89,7 +89,7 @@ def make_paged_id(fixed: Buffer, top: Buffer) -> bytes:
 
 
 def encode_block(
-    number: int, plain: memoryview, compressor: ZstdCompressor | None, sealer: Sealer | None
+    number: int, plain: memoryview, compressor: ZstdCompressor | None, sealer: "Sealer | None"
 ) -> tuple[bytes, Buffer, bool]:
     """Return the table and the stored pages of a block, and whether any page is compressed."""
     stored: list[Buffer] = []
@@ -116,7 +116,7 @@ class PageDecoder:
 
     __slots__ = ("_decompressor", "_length", "_overhead", "_sealer", "plain")
 
-    def __init__(self, length: int, sealer: Sealer | None, overhead: int) -> None:
+    def __init__(self, length: int, sealer: "Sealer | None", overhead: int) -> None:
         """`length` is that of the chunk. A `sealer` has added `overhead` bytes to each page."""
         self.plain: list[Buffer] = []
         self._length = length

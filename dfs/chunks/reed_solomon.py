@@ -48,7 +48,7 @@ def _headers(scheme: Scheme, size: int) -> list[bytes]:
 
 
 @cache
-def _driver(scheme: Scheme) -> ECDriver:
+def _driver(scheme: Scheme) -> "ECDriver":
     try:
         from pyeclib.ec_iface import ECDriver, ECDriverError
     except ImportError as e:

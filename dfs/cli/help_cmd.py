@@ -22,7 +22,7 @@ def _context_of(root: click.Context, words: Iterable[str]) -> click.Context:
     return ctx
 
 
-def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
+def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[CompletionItem]":
     try:
         named = _context_of(ctx.find_root(), ctx.params["words"] or ())
     except click.UsageError:  # An unknown command has no subcommands.

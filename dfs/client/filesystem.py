@@ -1143,7 +1143,7 @@ if TYPE_CHECKING:  # COMPAT(0.1): an import of the function would be a cycle.
     from dfs.client.options import FileSystemOptions
 
     def open_filesystem(
-        cluster: Cluster,
+        cluster: "Cluster",
         volume: bytes,
         chunks: Callable[[Session], ChunkStore],
         *,
@@ -1152,8 +1152,8 @@ if TYPE_CHECKING:  # COMPAT(0.1): an import of the function would be a cycle.
         deadline: float = ...,
         delegate: bool = ...,
         warm: bool = ...,
-        **options: Unpack[FileSystemOptions],
-    ) -> AbstractAsyncContextManager[FileSystem]:
+        **options: Unpack["FileSystemOptions"],
+    ) -> "AbstractAsyncContextManager[FileSystem]":
         """See `dfs.compat.adapters.open_filesystem`."""
 
 else:

@@ -69,7 +69,7 @@ class OpenOptions(ExtraOptions, total=False):
     chunks: type[ChunkClient]
     succession: SessionRecovery | None
     require_encryption: bool
-    key_cache: KeyCache | None
+    key_cache: "KeyCache | None"
     hard: bool
     session_name: str
     image: bool
@@ -186,7 +186,7 @@ async def open_volume(
     chunks: type[ChunkClient] = ChunkClient,
     succession: SessionRecovery | None = None,
     require_encryption: bool = False,
-    key_cache: KeyCache | None = None,
+    key_cache: "KeyCache | None" = None,
     hard: bool = False,
     session_name: str = "",
     image: bool = False,
@@ -318,7 +318,7 @@ async def _load_key(
     fs: FileSystem,
     chunks: ChunkClient,
     info: VolumeInfo,
-    cache: KeyCache | None,
+    cache: "KeyCache | None",
     *,
     required: bool,
 ) -> None:

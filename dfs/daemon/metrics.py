@@ -260,7 +260,7 @@ class MetricsServer:
         task_status.started(self.address)
         await server.serve(listeners)
 
-    async def _answer(self, request: HttpRequest) -> tuple[int, str, bytes]:
+    async def _answer(self, request: "HttpRequest") -> tuple[int, str, bytes]:
         # `request.error` is ignored, because simple probes often omit the Host header.
         if request.method not in ("GET", "HEAD"):
             return 405, PLAIN_TEXT, b"only GET\n"

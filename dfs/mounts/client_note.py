@@ -51,7 +51,7 @@ def _path() -> Path | None:
     return Path(eviction_note).with_suffix(SUFFIX) if eviction_note else None
 
 
-def continue_noted_client(recovery: SessionRecovery) -> None:
+def continue_noted_client(recovery: "SessionRecovery") -> None:
     """Make the next session one of the noted client, if there is one.
 
     Raises `Fenced` if the programs of that client must not continue, and `ConfigError`.
@@ -74,7 +74,7 @@ def continue_noted_client(recovery: SessionRecovery) -> None:
         raise self_eviction(f"{_REFUSALS[state]}: stop its programs{delete}, and mount again")
 
 
-def keep_client_note(session: Session, *, read_only: bool) -> None:
+def keep_client_note(session: "Session", *, read_only: bool) -> None:
     """Write the note before any program uses the mount, and keep it current.
 
     Raises `ConfigError`.

@@ -87,7 +87,7 @@ class RpcEndpoint:
         credential: Credential | None = None,
         welcome: RevocationCheck = never_revoked,
         users: GrantCache | None = None,
-        audit: AuditLog | None = None,
+        audit: "AuditLog | None" = None,
         redirects: Mapping[str, str] | None = None,
     ) -> None:
         self.cluster_id = cluster_id

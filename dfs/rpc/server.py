@@ -110,7 +110,7 @@ class RpcServer:
         credential: Credential | None,
         welcome: RevocationCheck,
         users: GrantCache | None,
-        audit: AuditLog | None = None,
+        audit: "AuditLog | None" = None,
         threads: ThreadPool | None = None,
     ) -> None:
         """`greet` creates the server side of a new connection; see also `RpcEndpoint`.
@@ -348,7 +348,7 @@ class _ServerConnection:
         self._permitted.add(method)
         return True
 
-    def _permit(self, grants: Grants, method: str, args: WireTuple) -> None:
+    def _permit(self, grants: "Grants", method: str, args: WireTuple) -> None:
         if why := grants.refuses(method, args):
             raise self._forbidden(method, why)
 

@@ -113,7 +113,7 @@ class Scratch:
         return next(self.rows(sql, *values), None)
 
     @cached_property
-    def _cipher(self) -> AESGCM:
+    def _cipher(self) -> "AESGCM":
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         return AESGCM(os.urandom(32))
@@ -213,8 +213,8 @@ class ScratchSorter[T]:
         self._scratch.execute(f"INSERT INTO {self._table} VALUES (?, ?)", number, page)
 
     def _merged(self, runs: Iterable[range], more: list[T]) -> Iterator[T]:
-        sources: list[Iterable[Any]] = [_read_run(self._scratch, self._table, run) for run in runs]
-        return iter(heapq.merge(*sources, more))
+        stored = (_read_run(self._scratch, self._table, run) for run in runs)
+        return iter(heapq.merge(*stored, more))  # type: ignore[type-var]  # callers add ordered values
 
 
 def _read_run(scratch: Scratch, table: str, run: range) -> Iterator[Any]:

@@ -32,7 +32,7 @@ class RequestBuffer:
         """Return a copy of a WRITE's data, which outlasts the next read."""
         return bytes(data)
 
-    def park(self, size: int, by: trio.lowlevel.Task | None = None) -> None:
+    def park(self, size: int, by: "trio.lowlevel.Task | None" = None) -> None:
         """Note that the next read overwrites an unanswered request; the task `by` handles it."""
 
     def answered(self, unique: int) -> None:
@@ -42,6 +42,8 @@ class RequestBuffer:
         """Return the requests that a previous process had read; it may have answered some."""
         return ()
 
-    def replay(self, handler: Handler, head: Head, body: memoryview) -> Awaitable[Buffer | None]:
+    def replay(
+        self, handler: "Handler", head: "Head", body: memoryview
+    ) -> Awaitable[Buffer | None]:
         """Handle an inherited request, which may already have taken effect."""
         return handler(head, body)

@@ -23,8 +23,8 @@ PODS = Path("/sys/fs/cgroup/pods")
 UNITS = Path("/sys/fs/cgroup/system.slice")
 # It is exempt from the OOM killer, so the kernel must choose among the processes of dfs.
 FILL = """
-import os, pathlib, sys
-events, file = pathlib.Path(sys.argv[1], "memory.events"), os.memfd_create("fill")
+import ctypes, os, pathlib, sys
+events, file = pathlib.Path(sys.argv[1], "memory.events"), ctypes.CDLL(None).memfd_create(b"fill", 0)
 for offset in range(0, 1 << 30, 1 << 18):
     if "oom_kill 0" not in events.read_text().splitlines():
         break

@@ -11,6 +11,7 @@ import subprocess
 from pathlib import Path
 
 from dfs.block.stack import stack_of, stacks
+from dfs.system import linux
 from dfs.system.vfs import loop
 from dfs.system.vfs.mountinfo import mounts
 from tests.support.hosts.namespaces import forgets
@@ -107,8 +108,8 @@ class Host:
     def kill(self):
         """Kill all processes at once, which also removes the mounts and the network.  Files stay."""
         if pid := self.pid:
-            with self._detaching_loops(), open(os.pidfd_open(pid), "rb", buffering=0) as process:
-                signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
+            with self._detaching_loops(), open(linux.pidfd_open(pid), "rb", buffering=0) as process:
+                linux.pidfd_send_signal(process.fileno(), signal.SIGKILL)
                 assert select.select([process], [], [], 120)[0], f"{self.name} does not stop"
         if self._launcher:
             self._launcher.wait(60)

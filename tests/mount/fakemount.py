@@ -52,6 +52,7 @@ from dfs.fuse.kernel.loop import RequestLoop
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.pyfuse.transport import LibfuseTransport
+from dfs.system import linux
 from dfs.testing.client.fake_cluster import FakeLeader
 
 VOLUME = b"v" * 16
@@ -167,8 +168,8 @@ def killing(mountpoint):
 
 
 def kill(mountpoint, pid, *more):
-    victim = os.pidfd_open(int(pid))
-    signal.pidfd_send_signal(victim, signal.SIGKILL)
+    victim = linux.pidfd_open(int(pid))
+    linux.pidfd_send_signal(victim, signal.SIGKILL)
     select.select([victim], [], [])  # nothing else of this process may run
     os.close(victim)
     if more:

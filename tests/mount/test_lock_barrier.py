@@ -9,6 +9,8 @@ import subprocess
 
 import pytest
 
+from tests.support import syscalls
+
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 delivers no locks")]
 OLD, NEW = b"o" * 700, b"n" * 20_000
 
@@ -67,7 +69,7 @@ def by_sendfile(fd, spare):
 
 
 def by_copy(fd, spare):
-    return os.pread(spare, os.copy_file_range(fd, spare, 1 << 20, 0, 0), 0)
+    return os.pread(spare, syscalls.copy_file_range(fd, spare, 1 << 20, 0, 0), 0)
 
 
 @pytest.mark.full
@@ -124,7 +126,7 @@ def test_appends_under_a_separate_lock_file_know_their_offsets(opened, how):
             if turn == 4:  # the other mount's kernel is left with a size that is too large
                 os.ftruncate(log, 0)
                 expected = b""
-            os.pwritev(log, [line], -1, os.RWF_APPEND if how == "RWF_APPEND" else 0)
+            syscalls.pwritev(log, [line], -1, syscalls.RWF_APPEND if how == "RWF_APPEND" else 0)
             os.fsync(log)
             expected += line
             assert os.lseek(log, 0, os.SEEK_CUR) == len(expected)
@@ -149,6 +151,6 @@ def test_without_a_lock_rwf_append_writes_at_the_size_that_the_kernel_knew(opene
     """A documented limit: the kernel's request does not carry the flag."""
     fds = opened("log")
     for fd, line in zip(fds, (b"one\n", b"two\n"), strict=True):
-        os.pwritev(fd, [line], -1, os.RWF_APPEND)
+        syscalls.pwritev(fd, [line], -1, syscalls.RWF_APPEND)
         os.fsync(fd)
     assert os.pread(fds[1], 100, 0) == b"two\n"

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from dfs.system.vfs.mountinfo import mounts_at
+from tests.support import syscalls
 from tests.support.clusters.localcluster import ROOT, LocalCluster
 from tests.support.clusters.meteredmount import MeteredMount
 from tests.support.waiting import wait_until
@@ -98,7 +99,7 @@ def test_a_kernel_without_prune_support_still_gets_new_sizes_after_a_lock(mount)
         assert m.other("append", "log", "-two") == m.other("rename", "log", "moved") == "ok"
         m.other("hear")
         subprocess.run(["flock", m.path / "lock", "true"], check=True)
-        os.pwritev(log.fileno(), [b"-three"], -1, os.RWF_APPEND)
+        syscalls.pwritev(log.fileno(), [b"-three"], -1, syscalls.RWF_APPEND)
         os.fsync(log)
     assert m.other("read", "moved") == "one-two-three"
 

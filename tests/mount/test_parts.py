@@ -21,6 +21,7 @@ import urllib.request
 import pytest
 
 from tests.mount.differential import AT_FDCWD, call
+from tests.support import syscalls
 from tests.support.clusters.replicas import complete_replicas
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 delivers none of it")]
@@ -91,8 +92,8 @@ def test_copies_share_their_data(file, place):
     name = f"{file.name}-copy"
     os.pwrite(file.fileno(), b"new", 0)
     with open(name, "w+b", buffering=0) as copy:
-        assert os.copy_file_range(file.fileno(), copy.fileno(), 9 * MIB, 0, 0) == 4 * MIB
-        assert os.copy_file_range(file.fileno(), copy.fileno(), MIB, 1, 6 * MIB + 1) == MIB
+        assert syscalls.copy_file_range(file.fileno(), copy.fileno(), 9 * MIB, 0, 0) == 4 * MIB
+        assert syscalls.copy_file_range(file.fileno(), copy.fileno(), MIB, 1, 6 * MIB + 1) == MIB
         os.unlink(file.name)
         expected = b"new" + b"x" * (4 * MIB - 3) + bytes(2 * MIB + 1) + b"ew" + b"x" * (MIB - 2)
         assert os.pread(copy.fileno(), 9 * MIB, 0) == expected
@@ -138,7 +139,7 @@ def test_cp_of_a_gibibyte_sends_nothing(sides):
     with open(where / "large", "w+b", buffering=0) as f:
         f.write(random.Random(1).randbytes(16 * MIB))
         while (size := os.fstat(f.fileno()).st_size) < 1 << 30:
-            os.copy_file_range(f.fileno(), f.fileno(), size, 0, size)
+            syscalls.copy_file_range(f.fileno(), f.fileno(), size, 0, size)
         os.fsync(f)
     complete_replicas(sides.cluster, "parts")
     before, began = stored(sides.cluster), time.monotonic()
@@ -162,7 +163,7 @@ def test_copy_file_range_from_a_snapshot_copies_the_data(sides):
         time.sleep(0.1)
     with past.open("rb") as old, open(where / "new", "w+b", buffering=0) as new:
         assert os.lseek(old.fileno(), 5, os.SEEK_HOLE) == MIB
-        assert os.copy_file_range(old.fileno(), new.fileno(), MIB, 0, 0) > 0
+        assert syscalls.copy_file_range(old.fileno(), new.fileno(), MIB, 0, 0) > 0
         assert os.pread(new.fileno(), 5, 0) == b"xxxxx"
 
 

@@ -22,6 +22,7 @@ import time
 import pytest
 
 from tests.mount.differential import call, content, create
+from tests.support import syscalls
 
 pytestmark = [pytest.mark.mount, pytest.mark.also_exclusive]
 RWF_NOAPPEND = 0x20
@@ -36,12 +37,12 @@ def test_vectored_io_and_its_flags_match_tmpfs(same):
     def script(s):
         fd = os.open("f", os.O_CREAT | os.O_RDWR)
         os.write(fd, b"x" * 10_000)
-        s.do(os.preadv, fd, [bytearray(10)], 0, os.RWF_NOWAIT)  # it is in the page cache
-        for flags in (os.RWF_APPEND, os.RWF_DSYNC, os.RWF_SYNC):
-            s.do(os.pwritev, fd, [b"abc", b"def"], 0, flags)
+        s.do(syscalls.preadv, fd, [bytearray(10)], 0, syscalls.RWF_NOWAIT)  # It is cached.
+        for flags in (syscalls.RWF_APPEND, syscalls.RWF_DSYNC, syscalls.RWF_SYNC):
+            s.do(syscalls.pwritev, fd, [b"abc", b"def"], 0, flags)
             s.do(os.fstat, fd)
         fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
-        s.do(os.pwritev, fd, [b"zz"], 0, RWF_NOAPPEND)
+        s.do(syscalls.pwritev, fd, [b"zz"], 0, RWF_NOAPPEND)
         s.do(os.pread, fd, 10, 0)
         s.do(os.pwritev, fd, [b"y" * 3000] * 1024, 0)
         s.do(os.pwritev, fd, [b"x"] * 1025, 0)  # one more than IOV_MAX
@@ -97,11 +98,11 @@ def test_splice_sendfile_and_copy_file_range_match_tmpfs(same):
             s.do(os.sendfile, a.fileno(), fd, 100, 50_000)
             s.note(b.recv(100_000) == data[100:50_100])
         directory = os.open(".", os.O_RDONLY)
-        s.do(os.copy_file_range, fd, fd, 100, 0, 50)
-        s.do(os.copy_file_range, fd, fd, 100, 0, 500)
-        s.do(os.copy_file_range, fd, append, 10)
-        s.do(os.copy_file_range, directory, fd, 10)
-        s.do(os.copy_file_range, fd, out, 10, 400_000, 0)
+        s.do(syscalls.copy_file_range, fd, fd, 100, 0, 50)
+        s.do(syscalls.copy_file_range, fd, fd, 100, 0, 500)
+        s.do(syscalls.copy_file_range, fd, append, 10)
+        s.do(syscalls.copy_file_range, directory, fd, 10)
+        s.do(syscalls.copy_file_range, fd, out, 10, 400_000, 0)
         s.do(os.sendfile, out, directory, 0, 10)
         for x in (fd, out, r, w, append, directory):
             os.close(x)

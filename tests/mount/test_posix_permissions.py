@@ -20,6 +20,7 @@ from tests.mount.differential import (
     umask,
     user,
 )
+from tests.support import syscalls
 
 pytestmark = [pytest.mark.mount, pytest.mark.also_exclusive]
 ALICE, BOB, TEAM = 4001, 4002, 5000
@@ -191,7 +192,7 @@ def test_every_kind_of_write_clears_set_id_bits(same):
                 elif how == "sendfile":
                     s.do(os.sendfile, fd, source, 0, 10)
                 elif how == "copy_file_range":
-                    s.do(os.copy_file_range, source, fd, 10, 0, 0)
+                    s.do(syscalls.copy_file_range, source, fd, 10, 0, 0)
                 elif how == "splice":
                     r, w = os.pipe()
                     os.write(w, b"piped")

@@ -8,6 +8,7 @@ import os
 import pytest
 
 from tests.mount.differential import call, create, put, user
+from tests.support import syscalls
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 does not name who writes")]
 CAPABILITY, SOME = "security.capability", b"\1\0\0\2" + bytes(16)
@@ -40,7 +41,7 @@ CHANGES = {
     "O_TRUNC": lambda fd, _: put(f"/proc/self/fd/{fd}", b"", os.O_TRUNC),
     "fallocate": lambda fd, _: os.posix_fallocate(fd, 0, 9000),
     "punch": punch,
-    "copy_file_range": lambda fd, source: os.copy_file_range(source, fd, 4, 0, 0),
+    "copy_file_range": lambda fd, source: syscalls.copy_file_range(source, fd, 4, 0, 0),
 }
 
 

@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 
 from dfs.fuse.cache.pages.grown_files import DELAY
+from tests.support import syscalls
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -100,7 +101,9 @@ def test_a_copy_from_an_open_file_includes_what_another_client_has_appended(moun
     with (m.path / "log").open("rb") as source, (m.path / "copy").open("wb") as copy:
         assert m.other("append", "log", "more") == "ok"
         m.other("hear")
-        copy_last = partial(os.copy_file_range, source.fileno(), copy.fileno(), 9, offset_src=6)
+        copy_last = partial(
+            syscalls.copy_file_range, source.fileno(), copy.fileno(), 9, offset_src=6
+        )
         wait_until(copy_last, what="the kernel has the new size")
     assert (m.path / "copy").read_bytes() == b"more"
 

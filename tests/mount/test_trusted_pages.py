@@ -19,6 +19,7 @@ import pytest
 from dfs.client.registry import create_volume
 from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.mounts.serving import servers_of
+from tests.support import syscalls
 from tests.support.clusters.localcluster import LocalCluster, wait_gone
 from tests.support.clusters.meteredmount import MeteredMount
 from tests.support.pinned_pages import page_counter, pinned
@@ -119,7 +120,7 @@ def test_copies_holes_truncations_and_failed_writes_show_their_true_result(new_m
     source = written_file(mount / "source", stack, b"b" * SIZE)
     expected = bytearray(b"a" * SIZE)
 
-    assert os.copy_file_range(source, fd, 2 * PAGE, 0, 100) == 2 * PAGE
+    assert syscalls.copy_file_range(source, fd, 2 * PAGE, 0, 100) == 2 * PAGE
     expected[100 : 100 + 2 * PAGE] = b"b" * 2 * PAGE
     assert os.pread(fd, SIZE, 0) == expected
 

@@ -12,6 +12,7 @@ import sys
 import pytest
 
 from dfs.mounts.mount_users import copies, users
+from dfs.system import linux
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.waiting import wait_until
@@ -100,7 +101,7 @@ def test_a_copy_in_another_namespace_is_named_and_not_waited_for(sides, held):
     assert f"the mount namespace of process {holder.pid} (python)" in stderr
     assert mounts_at(where) == []
     assert sides.cluster.dfs("ls", "leaks:/").stdout.split() == ["d"]  # committed all the same
-    ended = os.pidfd_open(server)
+    ended = linux.pidfd_open(server)
     holder.kill()
     assert select.select([ended], [], [], 20)[0]
     os.close(ended)

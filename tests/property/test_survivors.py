@@ -20,6 +20,7 @@ from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.session_log import LoggedSessions
+from dfs.system import linux
 from dfs.testing.simulator.seeded import run_seeded
 from tests.support.plugins.pinned import expect_violation
 from tests.support.plugins.tiers import tiered
@@ -95,7 +96,7 @@ async def live(seed):
     """Return the violations that the clients of one schedule find."""
     random, leader, model = Random(seed), new_leader(), {}
     leader.delegates = random.random() < 0.8
-    file = os.memfd_create("handoff")
+    file = linux.memfd_create("handoff")
     try:
         for life in range(LIVES):
             handoff = HandoffLog(file, 1 << 22)

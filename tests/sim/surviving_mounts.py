@@ -10,6 +10,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff
+from dfs.system import linux
 from tests.sim.lease_stories import subtrees
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
@@ -19,7 +20,7 @@ class SimulatedMount:
 
     def __init__(self, world, nursery, stack, name):
         self._world, self._nursery, self._stack, self._name = world, nursery, stack, name
-        self._log = os.memfd_create("handoff")
+        self._log = linux.memfd_create("handoff")
         stack.callback(os.close, self._log)
 
     async def start(self):

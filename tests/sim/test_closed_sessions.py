@@ -17,6 +17,7 @@ from dfs.client.session.session import open_session
 from dfs.client.volumes.quota_settings import set_quota
 from dfs.errors import DeadlineExceeded, FsError
 from dfs.metadata.leader.clients.final_commits import FinalCommits
+from dfs.system import linux
 from dfs.volume.entries import BARRIER
 from dfs.wire.methods import lock_rpc
 from tests.sim.absence_stories import try_lock
@@ -34,7 +35,7 @@ CLAIMED = LockSpec(1, start=0, end=1)
 
 @pytest.fixture
 def handoff():
-    with open(os.memfd_create("handoff"), "rb") as file:
+    with open(linux.memfd_create("handoff"), "rb") as file:
         yield file.fileno()
 
 

@@ -18,6 +18,7 @@ from dfs.errors import DeadlineExceeded, FsError
 from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.fuse.survive.inode_log import LoggedInodes
 from dfs.fuse.survive.session_log import LoggedSessions
+from dfs.system import linux
 from dfs.wire.methods import session_rpc
 from tests.sim.absence_stories import try_lock
 from tests.sim.client_scene import FLOCK, lease_whole_volume, play
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def handoff():
-    with open(os.memfd_create("handoff"), "rb") as file:
+    with open(linux.memfd_create("handoff"), "rb") as file:
         yield file.fileno()
 
 

@@ -17,6 +17,7 @@ from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.router import VolumeRouter
 from dfs.errors import DeadlineExceeded, FsError
 from dfs.metadata.leader.clients import spent_nonces
+from dfs.system import linux
 from dfs.wire.methods import session_rpc
 from tests.sim.absence_stories import come_back, holder_with_lock, take_over, try_lock
 from tests.sim.client_scene import FLOCK, name_on, play
@@ -56,7 +57,7 @@ def opens(monkeypatch):
 
 @pytest.fixture
 def handoff():
-    with open(os.memfd_create("handoff"), "rb") as file:
+    with open(linux.memfd_create("handoff"), "rb") as file:
         yield file.fileno()
 
 

@@ -15,6 +15,7 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.errors import FsError
 from dfs.metadata.leader.locking import grant_record, lock_history
+from dfs.system import linux
 from dfs.testing.client.mounts.surviving import SurvivingProcess
 from dfs.volume.items import inode_key
 from dfs.wire.methods import lock_rpc, session_rpc
@@ -286,7 +287,7 @@ def test_the_next_process_of_a_mount_reclaims_the_locks_of_a_closed_session(riva
         if rival == "none":
             assert not await try_lock(other, attr.ino)
 
-    with open(os.memfd_create("handoff"), "rb") as handoff:
+    with open(linux.memfd_create("handoff"), "rb") as handoff:
         play(story)
 
 

@@ -16,6 +16,7 @@ from dfs.errors import Fenced, FsError
 from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.fuse.survive.replay import RequestOutcome
 from dfs.fuse.survive.session_log import LoggedSessions
+from dfs.system import linux
 from dfs.wire.methods import session_rpc
 from tests.sim.client_scene import play
 from tests.sim.succession_stories import SurvivingMount
@@ -26,7 +27,7 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def handoff():
-    with open(os.memfd_create("handoff"), "rb") as file:
+    with open(linux.memfd_create("handoff"), "rb") as file:
         yield file.fileno()
 
 

@@ -1,7 +1,6 @@
 """Unsynced changes survive a network partition in which garbage collection deletes their chunks."""
 
 import contextlib
-import os
 from random import Random
 
 import pytest
@@ -16,6 +15,7 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import FsError
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
+from dfs.system import linux
 from dfs.testing.simulator.disk import SimDisk
 from dfs.volume.items import extent_key
 from tests.sim.client_scene import play
@@ -180,7 +180,7 @@ def test_a_successor_needs_no_chunk_of_a_rewrite(collect, mode):
         mount.kill()
         await check(scene, await mount.serve(), files)
 
-    with open(os.memfd_create("handoff"), "rb") as handoff:
+    with open(linux.memfd_create("handoff"), "rb") as handoff:
         play(story)
 
 

@@ -1,7 +1,6 @@
 """Staging, rewriting and tree patches under kills, full disks, rollbacks, purges and real GC."""
 
 import contextlib
-import os
 from random import Random
 
 import pytest
@@ -19,6 +18,7 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import NotFound
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
+from dfs.system import linux
 from tests.sim.client_scene import play
 from tests.sim.staged_files import extract, get_lease
 from tests.sim.succession_stories import SurvivingMount, contents
@@ -137,7 +137,7 @@ def test_no_fault_loses_data_that_is_being_staged_or_rewritten(monkeypatch, seed
     monkeypatch.setattr(stray_extents, "LIMIT", 0)
     monkeypatch.setattr(draining, "SETTLE", 0.002)
     with (
-        open(os.memfd_create("handoff"), "rb") as handoff,
+        open(linux.memfd_create("handoff"), "rb") as handoff,
         contextlib.closing(RefCounts(":memory:")) as counts,
     ):
         play(story, seed)

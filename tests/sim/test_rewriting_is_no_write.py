@@ -1,6 +1,5 @@
 """Reintegration, `--survive`, rollbacks and sites do not take a rewrite for a program's write."""
 
-import os
 from random import Random
 
 import pytest
@@ -19,6 +18,7 @@ from dfs.errors import InUse
 from dfs.geo import site
 from dfs.metadata.cleaning_job import clean_volume
 from dfs.metadata.leader.clients.open_orphans import REPORT_TIMEOUT
+from dfs.system import linux
 from tests.sim.aged_tables import PAGE, Tables, leave_stray_bytes, patched_table, rewrite
 from tests.sim.client_scene import play
 from tests.sim.linked_sites import linked, sent
@@ -121,7 +121,7 @@ def test_logged_operations_do_not_need_the_chunks_of_a_logged_rewrite(monkeypatc
         assert not (await fsck(scene.operator, "v")).problems
 
     monkeypatch.setattr(replay, "renew_extents", find_all_collected)
-    with open(os.memfd_create("handoff"), "rb") as handoff:
+    with open(linux.memfd_create("handoff"), "rb") as handoff:
         play(story)
 
 
@@ -137,7 +137,7 @@ def test_the_cluster_does_not_clean_while_the_successor_of_an_exclusive_mount_is
         await trio.sleep(REPORT_TIMEOUT)
         await clean_volume(scene.operator, scene.info.volume_id)
 
-    with open(os.memfd_create("handoff"), "rb") as handoff:
+    with open(linux.memfd_create("handoff"), "rb") as handoff:
         play(story)
 
 

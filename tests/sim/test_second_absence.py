@@ -12,6 +12,7 @@ from dfs.client.session.router import VolumeRouter
 from dfs.errors import DeadlineExceeded
 from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.metadata.leader.locking import lock_history
+from dfs.system import linux
 from dfs.testing.client.mounts.surviving import SurvivingProcess
 from dfs.wire.methods import lock_rpc, session_rpc
 from tests.sim.absence_stories import come_back, holder_with_lock, take_over, try_lock
@@ -87,7 +88,7 @@ def start():
         process = SurvivingProcess(handoff.fileno(), SessionRecovery())
         return process, await scene.mount(name, **process.options(), **options)
 
-    with open(os.memfd_create("handoff"), "rb") as handoff:
+    with open(linux.memfd_create("handoff"), "rb") as handoff:
         yield start_process
 
 

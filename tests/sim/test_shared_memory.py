@@ -1,7 +1,6 @@
 """Processes that lock like SQLite and LMDB use only the memory that was built last."""
 
 import fcntl
-import os
 from collections import Counter
 from random import Random
 from unittest import mock
@@ -14,6 +13,7 @@ from dfs.fuse.locking.shared_memory import SharedMemoryGuard
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.lock_log import LoggedLocks
 from dfs.fuse.survive.record_kinds import RecordKind
+from dfs.system import linux
 from dfs.volume.grants.locks import END
 from tests.sim.client_scene import lease_whole_volume, play
 from tests.sim.memory_databases import (
@@ -205,7 +205,7 @@ def test_the_successor_of_a_mount_process_inherits_no_unchecked_lock():
         one.fs.lock = lock_and_lose_the_neighbour
         assert not await (await database.process(one)).join()
 
-    with open(os.memfd_create("handoff"), "rb") as file:
+    with open(linux.memfd_create("handoff"), "rb") as file:
         handoff = HandoffLog(file.fileno())
         play(story)
 

@@ -10,6 +10,7 @@ from dfs.client.data.filelocks import LockSpec
 from dfs.client.session.recovery import SessionRecovery
 from dfs.errors import FsError
 from dfs.fuse.survive.change_log import LoggedChanges
+from dfs.system import linux
 from dfs.testing.client.mounts.surviving import SurvivingProcess
 from tests.sim.plain_mounts import cluster_with_volume, content, mount, open_file
 from tests.unit.client.support import write_file
@@ -50,7 +51,7 @@ class Survivor:
 
 @contextlib.asynccontextmanager
 async def survivor_and_other():
-    with os.fdopen(os.memfd_create("handoff"), "rb") as log:
+    with os.fdopen(linux.memfd_create("handoff"), "rb") as log:
         async with cluster_with_volume() as world, mount(world, "b") as other:
             await write_file(other, 1, b"lock", b"")
             await write_file(other, 1, b"value", b"old")
@@ -94,7 +95,7 @@ async def test_a_lock_that_was_being_closed_passes_on_after_the_replayed_writes(
 
 
 async def test_the_append_of_a_lone_mount_is_replayed_after_that_of_a_new_one():
-    with os.fdopen(os.memfd_create("handoff"), "rb") as log:
+    with os.fdopen(linux.memfd_create("handoff"), "rb") as log:
         async with cluster_with_volume() as world:
             survivor = Survivor(world, log.fileno())
             await survivor.start()

@@ -36,7 +36,7 @@ _OPTIONAL = {
 }
 
 
-def encode(kind: str, value: DataclassInstance) -> bytes:
+def encode(kind: str, value: "DataclassInstance") -> bytes:
     """Encode a dataclass of strings, integers, tuples, optional values and other dataclasses."""
     content = asdict(
         value, dict_factory=lambda pairs: dict(p for p in pairs if p not in _OPTIONAL.items())

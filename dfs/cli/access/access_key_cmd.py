@@ -33,7 +33,7 @@ def key() -> None:
     """
 
 
-def _with_keys[T](cluster_path: str | None, work: Callable[[AccessKeyStore], Awaitable[T]]) -> T:
+def _with_keys[T](cluster_path: str | None, work: "Callable[[AccessKeyStore], Awaitable[T]]") -> T:
     from dfs.admin.access.access_keys import AccessKeyStore
     from dfs.client.diagnosis import reached
 
@@ -44,7 +44,7 @@ def _with_keys[T](cluster_path: str | None, work: Callable[[AccessKeyStore], Awa
     return run_async(run)
 
 
-def _as_json(found: AccessKey) -> JsonObject:
+def _as_json(found: "AccessKey") -> JsonObject:
     return {"access_key_id": found.id, "user": found.user, "created": found.created}
 
 

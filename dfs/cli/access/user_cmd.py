@@ -107,7 +107,7 @@ def _expiry(expires: float | None) -> int:
     return time.time_ns() + round(expires * 1e9) if expires else 0
 
 
-def _admin[T](cluster_path: str | None, operation: Callable[[UserAdmin], Awaitable[T]]) -> T:
+def _admin[T](cluster_path: str | None, operation: "Callable[[UserAdmin], Awaitable[T]]") -> T:
     from dfs.admin.access.users import users
 
     async def work() -> T:
@@ -136,7 +136,7 @@ def _write(path: Path, content: bytes) -> None:
     )
 
 
-def _deleted(cluster_path: str | None, *all_grants: Grants) -> set[bytes]:
+def _deleted(cluster_path: str | None, *all_grants: "Grants") -> set[bytes]:
     """The ids of granted volumes that have been deleted, as far as the registry answers."""
 
     granted = {volume for grants in all_grants for volume in grants.volumes}
@@ -150,13 +150,13 @@ def _deleted(cluster_path: str | None, *all_grants: Grants) -> set[bytes]:
     return granted - existing
 
 
-def _modes(grants: Grants, ids: Container[bytes]) -> dict[str, str]:
+def _modes(grants: "Grants", ids: Container[bytes]) -> dict[str, str]:
     """Volume name -> "ro" or "rw", of the granted volumes with these ids."""
     found = sorted(given for volume, given in grants.volumes.items() if volume in ids)
     return {name: "rw" if writes else "ro" for name, writes in found}
 
 
-def _line(name: str, grants: Grants, deleted: set[bytes]) -> str:
+def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
     modes = _modes(grants, grants.volumes.keys() - deleted)
     parts = [f"{v}:{mode}{HISTORY if v in grants.history else ''}" for v, mode in modes.items()]
     parts += [f"keys {key.decode(errors='replace')}*" for key in grants.keys]
@@ -267,7 +267,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
         click.echo(_line(name, grants, deleted))
 
 
-def _as_json(name: str, grants: Grants, deleted: set[bytes]) -> UserJson:
+def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> UserJson:
     return {
         "name": name,
         "admin": grants.admin,

@@ -230,7 +230,7 @@ def init(
     return _created(target, [])
 
 
-def _print_disk_commands(new: ClusterMap, paths: dict[str, Path]) -> None:
+def _print_disk_commands(new: "ClusterMap", paths: dict[str, Path]) -> None:
     from dfs.cluster.disks import owner_of
 
     by_node: dict[str, list[str]] = {}
@@ -245,7 +245,7 @@ def _print_disk_commands(new: ClusterMap, paths: dict[str, Path]) -> None:
         click.echo(f"when {name} is running, start its disks on its machine: {command}")
 
 
-def _created(directory: ClusterDir, join_commands: list[str]) -> JsonObject:
+def _created(directory: "ClusterDir", join_commands: list[str]) -> JsonObject:
     from dfs.cluster.label_spelling import spelling_warnings
     from dfs.cluster.map import ROLES
 
@@ -660,7 +660,7 @@ def wait_(cluster_path: str | None, timeout: float) -> JsonObject:
     return _follow_change(partial(wait_for_change, file, timeout, quorum_timeout()))
 
 
-def _follow_change(work: Callable[..., Awaitable[ClusterMap]]) -> JsonObject:
+def _follow_change(work: "Callable[..., Awaitable[ClusterMap]]") -> JsonObject:
     with ProgressLine("changing the cluster") as line:
         # Measuring the progress costs a request to every daemon.
         newest = run_async(partial(work, progress=line.update if line.on_terminal else None))

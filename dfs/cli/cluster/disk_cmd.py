@@ -143,7 +143,9 @@ def remove(cluster_path: str | None, lost: bool, name: str) -> JsonObject:
     return {"name": name, "path": str(path)}
 
 
-def _run[T](cluster_path: str | None, title: str, work: Callable[[LocalDisks], Awaitable[T]]) -> T:
+def _run[T](
+    cluster_path: str | None, title: str, work: "Callable[[LocalDisks], Awaitable[T]]"
+) -> T:
     from dfs.admin.storage.disks import local_disks
 
     async def connected() -> T:
@@ -154,7 +156,7 @@ def _run[T](cluster_path: str | None, title: str, work: Callable[[LocalDisks], A
         return run_async(connected)
 
 
-def _report(attached: AttachedDisk) -> JsonObject:
+def _report(attached: "AttachedDisk") -> JsonObject:
     name, path, address, weight = attached
     click.echo(printable(f"{name}: {path}, weight {weight:g}, at {address}"))
     return attached._asdict()

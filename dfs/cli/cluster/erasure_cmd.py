@@ -50,7 +50,7 @@ def erasure(
     file = cluster_file(cluster_path)
     timeout = quorum_timeout()
 
-    async def run() -> list[StatusScheme]:
+    async def run() -> "list[StatusScheme]":
         async with membership(file, timeout) as (cluster, members):
             if enable:
                 await enable_scheme(cluster, enable, timeout=timeout)

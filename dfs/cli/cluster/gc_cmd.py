@@ -74,7 +74,7 @@ def status(cluster_path: str | None, as_json: bool) -> None:
         click.echo(line)
 
 
-def _lines(found: GcStatus) -> list[str]:
+def _lines(found: "GcStatus") -> list[str]:
     last = found["round"]
     lines = []
     if found["paused"]:
@@ -259,20 +259,20 @@ def _prefix(digits: str) -> bytes:
     return prefix
 
 
-async def _call[T](file: Path, function: Callable[[Cluster], Awaitable[T]]) -> T:
+async def _call[T](file: Path, function: "Callable[[Cluster], Awaitable[T]]") -> T:
     from dfs.admin.nodes import reach
 
     async with reach(file) as cluster:
         return await function(cluster)
 
 
-async def _why(file: Path, prefixes: list[bytes]) -> list[ChunkExplanation]:
+async def _why(file: Path, prefixes: list[bytes]) -> "list[ChunkExplanation]":
     from dfs.admin.garbage_collection import explain
 
     return await _call(file, partial(explain, prefixes=prefixes))
 
 
-async def _why_of(file: Path, place: VolumeLocation) -> list[ChunkExplanation]:
+async def _why_of(file: Path, place: VolumeLocation) -> "list[ChunkExplanation]":
     from dfs.cli.common.client import volume
     from dfs.cli.common.lookup import prefix_errors, stat_location
     from dfs.client.locations import first_chunks

@@ -152,7 +152,7 @@ def add(
         raise ConfigError("add one node at a time when you give addresses")
     by_size = weight is None
 
-    def make(cluster: ClusterMap, staged: Sequence[Edit]) -> list[Edit]:
+    def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
         edits: list[Edit] = []
         weights = replacement_weights(cluster, "") if weight is None else (weight, weight)
         for name in names:
@@ -267,7 +267,7 @@ def replace(
             "give the new node a different name: directories of the old node may still exist"
         )
 
-    def make(cluster: ClusterMap, staged: Sequence[Edit]) -> list[Edit]:
+    def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
         like = next((n for n in cluster.nodes if n.name == old), None)
         weights = replacement_weights(cluster, old) if weight is None else (weight, weight)
         made = new_node(
@@ -450,7 +450,7 @@ def copies(cluster_path: str | None, number: int) -> JsonObject:
     return _stage(cluster_file(cluster_path), lambda *_: [SetCopies(number)])
 
 
-def _has_weight(member: ClusterNode) -> bool:
+def _has_weight(member: "ClusterNode") -> bool:
     from dfs.cluster.map import ROLES
 
     return any(map(member.weight, ROLES))
@@ -460,8 +460,8 @@ def _stage_each(
     cluster_path: str | None,
     name: str,
     machine: bool,
-    edit: Callable[[str], Edit],
-    applies: Callable[[ClusterNode], bool],
+    edit: "Callable[[str], Edit]",
+    applies: "Callable[[ClusterNode], bool]",
     *,
     lost: bool = False,
 ) -> JsonObject:
@@ -469,7 +469,7 @@ def _stage_each(
     from dfs.cluster.changes.edits import declare_lost
     from dfs.cluster.disks import disks_of, machine_of
 
-    def make(cluster: ClusterMap, _staged: Sequence[Edit]) -> list[Edit]:
+    def make(cluster: "ClusterMap", _staged: "Sequence[Edit]") -> "list[Edit]":
         named = [member for member in cluster.nodes if member.name == name]
         members = machine_of(cluster.nodes, name) if machine else named
         edits: list[Edit] = [declare_lost(x) for x in members if lost]
@@ -483,7 +483,7 @@ def _stage_each(
     return _stage(cluster_file(cluster_path), make)
 
 
-def _stage(file: Path, make: MakeEdits) -> JsonObject:
+def _stage(file: Path, make: "MakeEdits") -> JsonObject:
     from dfs.cli.cluster.membership_output import stage
 
     return run_async(stage, file, make)

@@ -38,7 +38,7 @@ class RecoveryJson(TypedDict):
     erasure_partitions_lost: dict[str, int]  # by scheme
     volumes: list[SurvivingJournalJson]
     recovered: bool
-    incomplete: list[IncompleteVolumeJson] | None  # None unless all volumes were checked
+    incomplete: "list[IncompleteVolumeJson] | None"  # None unless all volumes were checked
 
 
 @click.command()
@@ -128,7 +128,7 @@ def recover(
     return {**_as_json(plan, recovered=True), "incomplete": incomplete}
 
 
-def _as_json(plan: RecoveryPlan, *, recovered: bool) -> RecoveryJson:
+def _as_json(plan: "RecoveryPlan", *, recovered: bool) -> RecoveryJson:
     from dfs.cluster.map import ROLES
 
     return {
@@ -146,7 +146,7 @@ def _as_json(plan: RecoveryPlan, *, recovered: bool) -> RecoveryJson:
     }
 
 
-def _report(plan: RecoveryPlan) -> None:
+def _report(plan: "RecoveryPlan") -> None:
     from dfs.base.hashing import PARTITIONS
     from dfs.base.ids import SYSTEM_VOLUME
     from dfs.cluster.map import CHUNK, METADATA

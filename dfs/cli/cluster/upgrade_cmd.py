@@ -54,7 +54,7 @@ def upgrade(
     from dfs.admin.nodes import reach
     from dfs.admin.upgrade import CLIENT_NAME, finish_upgrade
 
-    async def work() -> UpgradeProgress:
+    async def work() -> "UpgradeProgress":
         async with reach(cluster_file(cluster_path), name=CLIENT_NAME) as cluster:
             return await finish_upgrade(cluster, force=force, dry_run=dry_run)
 
@@ -66,7 +66,7 @@ def upgrade(
     ctx.exit(1 if progress.next_step() else 0)
 
 
-def _as_json(progress: UpgradeProgress) -> JsonObject:
+def _as_json(progress: "UpgradeProgress") -> JsonObject:
     return {
         "finished": not progress.next_step(),
         "next_step": progress.next_step(),
@@ -83,7 +83,7 @@ def _as_json(progress: UpgradeProgress) -> JsonObject:
     }
 
 
-def _show(progress: UpgradeProgress) -> None:
+def _show(progress: "UpgradeProgress") -> None:
     rows = [
         (daemon.program, daemon.node, daemon.release or "unknown", "" if daemon.release else "down")
         for daemon in progress.daemons

@@ -17,7 +17,7 @@ TIME_SYNTAX = (
 )
 
 
-def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[CompletionItem]:
+def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> "list[CompletionItem]":
     """Complete the restore points of the volume that the command line names."""
     from dfs.cli.common.completion import restore_point_names
 

@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 COMPLETION_TIMEOUT = 2.0  # seconds
 
 
-def volume_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> Items:
+def volume_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
     """Complete a volume name."""
     return suggest(_volumes(ctx, incomplete))
 
 
-def snapshot_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> Items:
+def snapshot_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
     """Complete a snapshot name of the volume that the command line names."""
     volume = ctx.params.get("volume") or "".join(ctx.args[:1])  # unparsed after a bare option
     if not volume:
@@ -46,7 +46,7 @@ def snapshot_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> I
     return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
 
 
-def node_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> Items:
+def node_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
     """Complete a node name."""
 
     async def ask(file: Path) -> list[str]:
@@ -58,7 +58,7 @@ def node_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> Items
     return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
 
 
-def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> Items:
+def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
     """Complete a user name."""
 
     async def ask(file: Path) -> list[str]:
@@ -70,7 +70,7 @@ def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> Items
     return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
 
 
-def policy_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> Items:
+def policy_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
     """Complete the name of a backup policy."""
 
     async def ask(file: Path) -> list[str]:
@@ -83,7 +83,7 @@ def policy_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> Ite
     return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
 
 
-def volume_grants(ctx: click.Context, _: click.Parameter, incomplete: str) -> Items:
+def volume_grants(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
     """Complete `VOLUME:rw` or `VOLUME:ro`."""
     volume, colon, mode = incomplete.partition(":")
     if not colon:
@@ -91,18 +91,18 @@ def volume_grants(ctx: click.Context, _: click.Parameter, incomplete: str) -> It
     return suggest(f"{volume}:{word}" for word in ("ro", "rw") if word.startswith(mode))
 
 
-def locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> Items:
+def locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Complete `VOLUME:/PATH`.  `--at` applies, except to the target of a command."""
     at = None if param.name == "target" else ctx.params.get("at")
     return suggest(_paths(ctx, incomplete, at))
 
 
-def volumes_and_locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> Items:
+def volumes_and_locations(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Complete a volume name, or a path after the colon."""
     return (locations if ":" in incomplete else volume_names)(ctx, param, incomplete)
 
 
-def sources_to_put(ctx: click.Context, param: click.Parameter, incomplete: str) -> Items:
+def sources_to_put(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Complete a local file or, after the first operand, also the target in a volume."""
     return (
         local_or_remote(ctx, param, incomplete)
@@ -111,7 +111,7 @@ def sources_to_put(ctx: click.Context, param: click.Parameter, incomplete: str) 
     )
 
 
-def sources_to_get(ctx: click.Context, param: click.Parameter, incomplete: str) -> Items:
+def sources_to_get(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Complete a path in a volume or, after the first operand, also the local target."""
     return (
         local_or_remote(ctx, param, incomplete)
@@ -125,7 +125,7 @@ def _has_operand(ctx: click.Context) -> bool:
     return ctx.get_parameter_source("target") is ParameterSource.COMMANDLINE
 
 
-def local_or_remote(ctx: click.Context, param: click.Parameter, incomplete: str) -> Items:
+def local_or_remote(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Complete a local path or a path in a volume."""
     found = _paths(ctx, incomplete, ctx.params.get("at"))
     if not found:
@@ -172,7 +172,7 @@ def _volumes(ctx: click.Context, incomplete: str) -> list[str]:
     return _query(ctx, ask)
 
 
-def restore_point_names(ctx: click.Context, volume: str, incomplete: str) -> Items:
+def restore_point_names(ctx: click.Context, volume: str, incomplete: str) -> "Items":
     """Complete a snapshot name or the time of a restore point, newest first."""
     if not volume:
         return []

@@ -19,15 +19,15 @@ if TYPE_CHECKING:
 
 def on_each(
     cluster_path: str | None,
-    places: Iterable[VolumeLocation],
-    fn: Callable[[FileSystem, VolumeLocation, ErrorReporter], Awaitable[None]],
+    places: "Iterable[VolumeLocation]",
+    fn: "Callable[[FileSystem, VolumeLocation, ErrorReporter], Awaitable[None]]",
     *,
     mode: str = "ro",
     adds: bool = False,
     at: str | None = None,
     globs: bool = True,
     exports: bool = False,
-) -> ErrorReporter:
+) -> "ErrorReporter":
     """Run `fn` on each location in turn.  An error is reported and does not stop the others."""
     from dfs.cli.common.client import volume
     from dfs.cli.common.lookup import expand_locations, prefix_errors

@@ -185,7 +185,7 @@ def run_async[*Args, T](fn: Callable[[*Args], Awaitable[T]], *args: *Args) -> T:
         _scopes.reset(token)
 
 
-_scopes: contextvars.ContextVar[list[trio.CancelScope]] = contextvars.ContextVar("scopes")
+_scopes: "contextvars.ContextVar[list[trio.CancelScope]]" = contextvars.ContextVar("scopes")
 
 
 @contextlib.contextmanager

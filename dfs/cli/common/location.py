@@ -79,7 +79,7 @@ class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no gener
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
-    ) -> list[CompletionItem]:
+    ) -> "list[CompletionItem]":
         """Complete volume names and paths."""
         from dfs.cli.common.completion import locations
 

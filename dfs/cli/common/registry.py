@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def with_registry[T](
-    cluster_path: str | None, work: Callable[[Registry], Awaitable[T]], *, mode: str = "rw"
+    cluster_path: str | None, work: "Callable[[Registry], Awaitable[T]]", *, mode: str = "rw"
 ) -> T:
     """Connect to the chosen cluster, and run `work` to completion."""
     from dfs.cli.common.client import connect_registry

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     Items = list[CompletionItem]
 
 
-def files(_: click.Context, __: click.Parameter, incomplete: str) -> Items:
+def files(_: click.Context, __: click.Parameter, incomplete: str) -> "Items":
     """Let the shell complete a local file."""
     return suggest([incomplete], "file")
 
 
-def directories(_: click.Context, __: click.Parameter, incomplete: str) -> Items:
+def directories(_: click.Context, __: click.Parameter, incomplete: str) -> "Items":
     """Let the shell complete a local directory."""
     return suggest([incomplete], "dir")
 
@@ -38,7 +38,7 @@ def local_names(incomplete: str) -> list[str]:
     return []
 
 
-def suggest(names: Iterable[str], kind: str = "plain") -> Items:
+def suggest(names: Iterable[str], kind: str = "plain") -> "Items":
     """Wrap names as suggestions, omitting those that a terminal cannot show."""
     from click.shell_completion import CompletionItem  # only completion needs this module
 

@@ -35,7 +35,7 @@ class ProgressMeter(progress_line.ProgressLine):
         if is_due and self._live is None:
             self._show()
 
-    def _render(self) -> Progress:
+    def _render(self) -> "Progress":
         from rich import progress
 
         if self._bar is None:

@@ -68,7 +68,7 @@ class ProgressLine:
         self._live.start(refresh=True)
         console.show_cursor()  # a command that is killed could not restore it
 
-    def _render(self) -> RenderableType:
+    def _render(self) -> "RenderableType":
         from rich.progress_bar import ProgressBar
         from rich.table import Table
         from rich.text import Text

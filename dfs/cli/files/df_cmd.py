@@ -62,7 +62,7 @@ def df(
             return "?"
         return human_size(number) if human_readable else str(number >> 10)
 
-    def cells(row: FreeSpaceJson) -> list[str]:
+    def cells(row: "FreeSpaceJson") -> list[str]:
         if inodes:
             counts = row["total_inodes"], row["used_inodes"], row["free_inodes"]
             return [*map(str, counts), _percent(row["used_inodes"], row["total_inodes"])]

@@ -36,7 +36,7 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[VolumeLocation,
     """
     from dfs.cli.files.entry_changes import make_directory
 
-    async def work(fs: FileSystem, place: VolumeLocation, _: ErrorReporter) -> None:
+    async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         await make_directory(fs, place, parents=parents)
 
     on_each(cluster_path, places, work, mode="rw", adds=True, globs=False).finish()

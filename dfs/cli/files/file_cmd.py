@@ -62,7 +62,7 @@ class DirectoryUsageJson(TypedDict):
 def _on_volume[T](
     cluster_path: str | None,
     name: str,
-    fn: Callable[[FileSystem], Awaitable[T]],
+    fn: "Callable[[FileSystem], Awaitable[T]]",
     *,
     mode: str = "ro",
     adds: bool = False,
@@ -146,7 +146,7 @@ def ls(
         )
     )
 
-    async def work(fs: FileSystem, operand: VolumeLocation, _: ErrorReporter) -> None:
+    async def work(fs: "FileSystem", operand: VolumeLocation, _: "ErrorReporter") -> None:
         await listing.add(fs, operand)
 
     problems = on_each(cluster_path, (place, *others), work, at=at, globs=False)
@@ -164,8 +164,10 @@ def ls(
     problems.finish()
 
 
-def _print_section(section: ListingSection, *, several: bool, long: bool, with_units: bool) -> None:
-    def size(attr: Attr) -> str:
+def _print_section(
+    section: "ListingSection", *, several: bool, long: bool, with_units: bool
+) -> None:
+    def size(attr: "Attr") -> str:
         return human_size(attr.size) if with_units and not attr.is_dir else str(attr.size)
 
     if several and section.directory is not None:
@@ -197,7 +199,7 @@ def cat(cluster_path: str | None, at: str | None, places: tuple[VolumeLocation, 
 
     out = standard_output()
 
-    async def work(fs: FileSystem, place: VolumeLocation, _: ErrorReporter) -> None:
+    async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         await out.write_file(fs, (await stat_location(fs, place)).ino)
 
     on_each(cluster_path, places, work, at=at, exports=True).finish()
@@ -219,7 +221,7 @@ def stat(cluster_path: str | None, as_json: bool, at: str | None, place: VolumeL
     """
     from dfs.cli.common.lookup import prefix_errors, stat_location
 
-    async def work(fs: FileSystem) -> tuple[Attr, bytes]:
+    async def work(fs: "FileSystem") -> "tuple[Attr, bytes]":
         with prefix_errors(place):
             attr = await stat_location(fs, place, follow=False)
             return attr, await fs.readlink(attr.ino) if attr.is_symlink else b""
@@ -299,7 +301,7 @@ def du(
         raise click.UsageError("--fast knows only the present state of a volume: omit it or --at")
     sums = ScratchList[DirectoryUsageJson]()
 
-    async def work(fs: FileSystem, place: VolumeLocation, problems: ErrorReporter) -> None:
+    async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         attr = await stat_location(fs, place, follow=False)
         if fast and attr.is_dir:
             async for found in fast_usages(fs, place.volume, place.path, attr.ino, max_depth):
@@ -342,7 +344,7 @@ def print_name(name: bytes) -> None:
     click.echo(printable(os.fsdecode(name)) if sys.stdout.isatty() else name)
 
 
-def attributes_json(attr: Attr) -> AttributesJson:
+def attributes_json(attr: "Attr") -> AttributesJson:
     """Return the attributes of a file as the JSON output has them."""
     return {
         "type": KINDS.get(attr.kind, "special"),

@@ -113,7 +113,7 @@ def find(
     if print0 and as_json:
         raise click.UsageError("--print0 and --json exclude each other")
 
-    def matches(place: VolumeLocation, attr: Attr) -> bool:
+    def matches(place: VolumeLocation, attr: "Attr") -> bool:
         return (
             all(fnmatchcase(os.fsdecode(place.name), name) for name in names)
             and all(attr.kind == TYPES[kind] for kind in kinds)
@@ -122,7 +122,7 @@ def find(
             and all(attr.mtime <= time for time in older)
         )
 
-    async def work(fs: FileSystem, top: VolumeLocation, problems: ErrorReporter) -> None:
+    async def work(fs: "FileSystem", top: VolumeLocation, problems: "ErrorReporter") -> None:
         start = await stat_location(fs, top, follow=False)
         entries = walk(fs, top.path, start, problems.below(top), max_depth=max_depth)
         async with contextlib.aclosing(entries):

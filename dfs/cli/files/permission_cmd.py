@@ -87,7 +87,7 @@ def chmod(
     from dfs.cli.common.lookup import stat_location
     from dfs.cli.files.tree_change import change_mode, change_tree
 
-    async def work(fs: FileSystem, place: VolumeLocation, problems: ErrorReporter) -> None:
+    async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         async def change(ino: int) -> None:
             await change_mode(fs, ino, mode)
 
@@ -131,7 +131,7 @@ def chown(
     from dfs.cli.common.lookup import stat_location
     from dfs.cli.files.tree_change import change_tree
 
-    async def work(fs: FileSystem, place: VolumeLocation, problems: ErrorReporter) -> None:
+    async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         async def change(ino: int) -> None:
             await fs.setattr(ino, uid=owner.uid, gid=owner.gid)
 

@@ -271,13 +271,13 @@ def _path(operand: Operand) -> bytes:
 @contextlib.asynccontextmanager
 async def _trees(
     cluster_path: str | None, source: Operand, target: Operand, at: str | None, *, writes: bool
-) -> AsyncIterator[tuple[FileTree, FileTree]]:
+) -> "AsyncIterator[tuple[FileTree, FileTree]]":
     """Open the source and the target. A live volume that is both is opened once."""
     from dfs.cli.common.client import volume
     from dfs.client.transfer.local import LocalTree
     from dfs.client.transfer.remote import VolumeTree
 
-    async def open_tree(operand: Operand, at: str | None, *, writes: bool) -> FileTree:
+    async def open_tree(operand: Operand, at: str | None, *, writes: bool) -> "FileTree":
         if isinstance(operand, bytes):
             return LocalTree(operand)
         mode = "rw" if writes else "ro"

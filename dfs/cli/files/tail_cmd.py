@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 DEFAULT_LINES = 10
 
 
-def _amount(text: str) -> TailAmount:
+def _amount(text: str) -> "TailAmount":
     from dfs.cli.files.tailing import TailAmount
 
     wrong = click.BadParameter(f"{text!r} is not an amount such as 20, +20 or 4K")
@@ -72,8 +72,8 @@ class _TailCommand(click.Command):
 def tail(
     cluster_path: str | None,
     at: str | None,
-    lines: TailAmount | None,
-    size: TailAmount | None,
+    lines: "TailAmount | None",
+    size: "TailAmount | None",
     follow: bool,
     sleep_interval: float,
     quiet: bool,

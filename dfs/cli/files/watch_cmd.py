@@ -101,7 +101,7 @@ def watch(
 
 
 async def _watched_path(
-    cluster: Cluster, volume: bytes, place: VolumeLocation, *, resumes: bool
+    cluster: "Cluster", volume: bytes, place: VolumeLocation, *, resumes: bool
 ) -> bytes:
     """Resolve `..` and a trailing slash. Other paths need no session, and stay as they are."""
     from dfs.cli.common.client import session_name
@@ -124,14 +124,14 @@ async def _watched_path(
             return place.path  # Its removal is among the events after the cursor.
 
 
-def _line(event: WatchEvent) -> str:
+def _line(event: "WatchEvent") -> str:
     before = "" if event.old_path is None else f"{event.old_path} -> "
     user = "an operator" if event.user == "" else event.user
     who = (f"  by {user}" if user else "") + (f" on {event.host}" if event.host else "")
     return printable(f"{local_time(event.time_ns)}  {event.what:10}  {before}{event.path}{who}")
 
 
-def _as_dict(event: WatchEvent) -> JsonObject:
+def _as_dict(event: "WatchEvent") -> JsonObject:
     fields = event._asdict()
     if (attr := fields.pop("attr")) is not None:
         fields |= {

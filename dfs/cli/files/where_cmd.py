@@ -56,14 +56,14 @@ def where(
 
     begun = False
 
-    async def work(fs: FileSystem, place: VolumeLocation, _: ErrorReporter) -> None:
+    async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         nonlocal begun
         attr = await stat_location(fs, place)
         progress = ProgressLine(str(place))
         with Scratch() as scratch:  # The ranges wait here, because their summary comes first.
             waiting = ScratchSorter[tuple[int, Any]](scratch)
 
-            def keep(part: RangeLocation) -> None:
+            def keep(part: "RangeLocation") -> None:
                 waiting.add((part.offset, json.dumps(asdict(part)) if as_json else _row(part)))
                 progress.update("MiB", part.offset >> 20, attr.size >> 20)
 
@@ -83,7 +83,7 @@ def where(
     problems.finish()
 
 
-async def _print_json(place: VolumeLocation, found: FileLocation, ranges: Iterator[str]) -> None:
+async def _print_json(place: VolumeLocation, found: "FileLocation", ranges: Iterator[str]) -> None:
     import trio
 
     summary = {"path": place.text, **asdict(found)}
@@ -98,7 +98,7 @@ async def _print_json(place: VolumeLocation, found: FileLocation, ranges: Iterat
 
 
 async def _print_file(
-    place: VolumeLocation, found: FileLocation, rows: Iterator[tuple[str, ...]]
+    place: VolumeLocation, found: "FileLocation", rows: Iterator[tuple[str, ...]]
 ) -> None:
     import trio
 
@@ -112,14 +112,14 @@ async def _print_file(
         click.echo(f"no answer from {', '.join(found.unreachable)}")
 
 
-def _row(part: RangeLocation) -> tuple[str, ...]:
+def _row(part: "RangeLocation") -> tuple[str, ...]:
     start = str(part.offset), str(part.length), part.scheme or part.kind
     if part.chunk is None:
         return *start, "-", "-", "in the metadata" if part.kind == "inline" else "-"
     return *start, part.chunk[:16], part.state, ", ".join(map(_server, part.copies))
 
 
-def _server(copy: CopyLocation) -> str:
+def _server(copy: "CopyLocation") -> str:
     name = copy.node if copy.fragment is None else f"{copy.fragment}:{copy.node}"
     note = copy.state if copy.role == "assigned" else copy.role
     return name if note == "present" else f"{name} ({note})"

@@ -85,7 +85,7 @@ def argument_bytes(text: str, what: str, *, as_hex: bool) -> bytes:
         ) from e
 
 
-def chosen(options: QuorumFlags) -> Options:
+def chosen(options: QuorumFlags) -> "Options":
     """The options that the user has given."""
     given = {
         name: value for name, value in options.items() if value is not None and value is not False
@@ -109,7 +109,7 @@ def ttl_option[F: Callable[..., object]](
     )
 
 
-def with_store[T](cluster_path: str | None, work: Callable[[KeyStore], Awaitable[T]]) -> T:
+def with_store[T](cluster_path: str | None, work: "Callable[[KeyStore], Awaitable[T]]") -> T:
     """Connect, and run `work`. An error says if its write may still take effect."""
     from dfs.client.diagnosis import reached
     from dfs.client.keys.store import open_store

@@ -21,7 +21,7 @@ def context_text(key: bytes, context: bytes) -> str:
     return to_text(key, context)
 
 
-def print_write(entry: Entry, *, as_json: bool) -> None:
+def print_write(entry: "Entry", *, as_json: bool) -> None:
     """Print the result of a put or a delete."""
     if as_json:
         echo_json(entry_json(entry))
@@ -50,7 +50,7 @@ def key_text(key: bytes) -> str:
     return text if text.isprintable() else text.encode("unicode_escape").decode()
 
 
-def entry_json(entry: Entry) -> JsonObject:
+def entry_json(entry: "Entry") -> JsonObject:
     """Key and values that are text as text, others as {"hex": ...}."""
     info = {name: value for name, value in entry.info.items() if name not in _OWN_FIELDS}
     return {

@@ -141,7 +141,7 @@ def doubtful(cluster_path: str | None, as_json: bool, node: str) -> None:
 
     rows = [["id", "kept at", "written", "type", "key", "value"]]
 
-    def show(found: LocatedDoubtfulValue) -> None:
+    def show(found: "LocatedDoubtfulValue") -> None:
         key = to_json(found["key"])
         value = to_json(found["value"])
         name = found["id"].hex()
@@ -238,7 +238,7 @@ def _name(names: dict[int, str], number: int) -> str:
     return names.get(number, str(number))
 
 
-def _print(names: dict[int, str], found: HintLists) -> None:
+def _print(names: dict[int, str], found: "HintLists") -> None:
 
     rows = [["kept at", "for", "hints", "size", "oldest", "stored", "delivered", "dropped", ""]]
     errors = []

@@ -194,7 +194,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
         click.echo("no keyspaces: `dfs kv create` adds one, and `dfs kv scan` lists keys", err=True)
 
 
-def _row(status: KeyspaceStatus) -> tuple[str, ...]:
+def _row(status: "KeyspaceStatus") -> tuple[str, ...]:
     keyspace, used, entries = status
     state = "" if keyspace.state == ACTIVE else f" ({STATE_NAMES[keyspace.state]})"
     order = f", separator {key_text(keyspace.separator)}" if keyspace.separator else ""
@@ -210,9 +210,9 @@ def _row(status: KeyspaceStatus) -> tuple[str, ...]:
 
 
 def _define(
-    cluster_path: str | None, change: Callable[[KeyStore], Awaitable[Keyspace]]
+    cluster_path: str | None, change: "Callable[[KeyStore], Awaitable[Keyspace]]"
 ) -> Keyspace:
-    async def work(store: KeyStore) -> Keyspace:
+    async def work(store: "KeyStore") -> Keyspace:
         keyspace = await change(store)
         warn_of_single_replicas(store.cluster, keyspace)
         return keyspace

@@ -90,7 +90,7 @@ def get(
 
     name = argument_bytes(key, "the key", as_hex=as_hex)
 
-    async def work(store: KeyStore) -> Entry:
+    async def work(store: "KeyStore") -> "Entry":
         return await store.get(name, **chosen(options))
 
     entry = with_store(cluster_path, work)
@@ -173,7 +173,7 @@ def put(
     content = _read_value() if value == "-" else argument_bytes(value, "the value", as_hex=as_hex)
     seen = parse_context(context, name, blind=blind)
 
-    async def work(store: KeyStore) -> Entry:
+    async def work(store: "KeyStore") -> "Entry":
         return await store.put(
             name,
             content,
@@ -195,7 +195,7 @@ def _read_value() -> bytes:
 
 
 def _write(
-    cluster_path: str | None, work: Callable[[KeyStore], Awaitable[Entry]], *, as_json: bool
+    cluster_path: str | None, work: "Callable[[KeyStore], Awaitable[Entry]]", *, as_json: bool
 ) -> None:
     try:
         print_write(with_store(cluster_path, work), as_json=as_json)
@@ -245,7 +245,7 @@ def delete(
         return
     seen = parse_context(context, name, blind=False)
 
-    async def work(store: KeyStore) -> Entry:
+    async def work(store: "KeyStore") -> "Entry":
         return await store.delete(name, context=seen, if_version=if_version, **chosen(options))
 
     _write(cluster_path, work, as_json=as_json)
@@ -301,7 +301,7 @@ def scan(
     high = None if end is None else argument_bytes(end, "the end", as_hex=as_hex)
     shown_as: Callable[[bytes], str] = bytes.hex if as_hex else value_text
 
-    async def work(store: KeyStore) -> list[Entry]:
+    async def work(store: "KeyStore") -> "list[Entry]":
         entries = store.scan(
             name, start=low, end=high, reverse=reverse, limit=limit + 1, **chosen(options)
         )
@@ -336,7 +336,7 @@ def where(cluster_path: str | None, as_json: bool, as_hex: bool, key: str) -> No
 
     name = argument_bytes(key, "the key", as_hex=as_hex)
 
-    async def work(store: KeyStore) -> KeyPlacement:
+    async def work(store: "KeyStore") -> KeyPlacement:
         keyspace = await store.keyspace_of(name)
         newest = store.cluster.get_map()
         partition = partition_of_key(name if keyspace is None else keyspace.placed_by(name))

@@ -25,7 +25,7 @@ class KeyPlacement(LocalQuorumFields):
     fallbacks: list[str]
 
 
-def local_quorum_fields(cluster: Cluster, replicas: Sequence[int]) -> LocalQuorumFields:
+def local_quorum_fields(cluster: "Cluster", replicas: Sequence[int]) -> LocalQuorumFields:
     """The client's zone, and the replicas of which `local-quorum` needs a majority."""
     from dfs.client.cluster.zones import ClientZone
 
@@ -47,7 +47,7 @@ def describe_local_quorum(zone: str | None, local: list[str], replicas: list[str
     return f"local-quorum: {needed}, because {cause}"
 
 
-def warn_of_single_replicas(cluster: Cluster, keyspace: Keyspace) -> None:
+def warn_of_single_replicas(cluster: "Cluster", keyspace: Keyspace) -> None:
     """Warn if a keyspace's level is weaker than its name suggests."""
     from dfs.client.cluster.zones import zones_with_one_replica
 

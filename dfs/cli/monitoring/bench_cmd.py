@@ -73,7 +73,7 @@ def bench(cluster_path: str | None, as_json: bool, size: int, files: int, jobs: 
         raise click.UsageError("--size must be more than 0")
     chosen = BenchSize(size, files, jobs)
 
-    async def work() -> list[BenchResult]:
+    async def work() -> "list[BenchResult]":
         async with reached(cluster_file(cluster_path)) as cluster:
             with interruptible(), ProgressLine("measuring") as line:
                 return await run_benchmark(
@@ -91,7 +91,7 @@ def bench(cluster_path: str | None, as_json: bool, size: int, files: int, jobs: 
         print_table([["workload", "rate", *PERCENTILES], *map(_row, results)])
 
 
-def _row(result: BenchResult) -> list[str]:
+def _row(result: "BenchResult") -> list[str]:
     rate = human_size(result.rate) if result.unit == "bytes" else f"{result.rate:.0f} {result.unit}"
     times = [f"{1000 * result.latency[p]:.2f} ms" if result.latency else "-" for p in PERCENTILES]
     return [result.name, f"{rate}/s", *times]

@@ -61,7 +61,7 @@ def doctor(
     files = LocalFiles(chosen_cluster_file(cluster_path))
     problems = config_problems(config) if (config := files.config()) else []
 
-    async def work() -> tuple[Examination, bytes]:
+    async def work() -> "tuple[Examination, bytes]":
         async with examine(files, problems) as found:
             if bundle is None:
                 return found, b""
@@ -95,7 +95,7 @@ def _save(path: Path, content: bytes) -> bool:
     return True
 
 
-def _print(found: Examination) -> None:
+def _print(found: "Examination") -> None:
     from dfs.cli.monitoring.health_output import colored, print_checks, verdict_line
 
     for check in found.local:

@@ -65,7 +65,7 @@ def health(ctx: click.Context, cluster_path: str | None, as_json: bool) -> None:
     ctx.exit(int(report.verdict))
 
 
-async def _poll(file: Path) -> ClusterReport:
+async def _poll(file: Path) -> "ClusterReport":
     from dfs.admin.nodes import reach
     from dfs.monitor.poller import ClusterMonitor
 

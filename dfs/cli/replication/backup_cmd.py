@@ -54,7 +54,7 @@ def _seconds_or_never(text: str) -> int:
 
 
 def _with_runner[T](
-    cluster_path: str | None, work: Callable[[BackupRunner, Registry], Awaitable[T]]
+    cluster_path: str | None, work: "Callable[[BackupRunner, Registry], Awaitable[T]]"
 ) -> T:
     from dfs.admin.backups.contents import ByteProgress
     from dfs.admin.backups.runner import BackupRunner
@@ -216,7 +216,7 @@ def add(
     if whole_cluster == (volume is not None):
         raise click.UsageError("give either VOLUME or --all")
 
-    async def work(runner: BackupRunner, volumes: Registry) -> BackupPolicy:
+    async def work(runner: "BackupRunner", volumes: "Registry") -> "BackupPolicy":
         now = await cluster_now(volumes.cluster)
         if (moment := timespec.parse(start, now)) is None:
             raise click.BadParameter(f"{start!r} is not a time such as 02:00", param_hint="--start")
@@ -261,7 +261,7 @@ def adopt_(cluster_path: str | None, as_json: bool, policies: tuple[str, ...]) -
     fail. Check the restored data first, and do not use this command in a rehearsal.
     """
 
-    async def work(runner: BackupRunner, _: Registry) -> list[BackupPolicy]:
+    async def work(runner: "BackupRunner", _: "Registry") -> "list[BackupPolicy]":
         return [await runner.adopt(name, warn) for name in policies]
 
     adopted = _with_runner(cluster_path, work)
@@ -328,7 +328,7 @@ def run(
     force = now or full
     report = partial(output.print_outcome, quiet=as_json)
 
-    async def work(runner: BackupRunner, volumes: Registry) -> list[RunOutcome]:
+    async def work(runner: "BackupRunner", volumes: "Registry") -> "list[RunOutcome]":
         if abs(behind := (await read_time(volumes.cluster)).estimate) > TOLERANCE:
             skew = f"{human_duration(abs(behind) / 1e9)} {'behind' if behind > 0 else 'ahead of'}"
             warn(f"the clock of this machine is {skew} the cluster's, which decides: run NTP")
@@ -433,7 +433,7 @@ def check(
     lost_catalogs = list[str]()
     unverified: list[StoredBackup] = []
 
-    async def work() -> tuple[list[BackupVerdict], Chain]:
+    async def work() -> "tuple[list[BackupVerdict], Chain]":
         store = await policy_store(cluster_path, target, policy)
         catalog = await load_catalog(store, identities, lost_catalogs.append)
         chosen = select_chain(catalog, at, SystemClock().time_ns())
@@ -474,7 +474,9 @@ def check(
     )
 
 
-async def _report_check(runner: BackupRunner, policy: str, verdicts: list[BackupVerdict]) -> None:
+async def _report_check(
+    runner: "BackupRunner", policy: str, verdicts: "list[BackupVerdict]"
+) -> None:
     """Wait for a run in progress, which would overwrite the result, and record the result."""
     import trio
 

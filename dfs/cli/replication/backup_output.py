@@ -49,7 +49,7 @@ class CheckedBackupJson(BackupJson):
     problem: str
 
 
-def describe_policy(policy: BackupPolicy) -> str:
+def describe_policy(policy: "BackupPolicy") -> str:
     """Return a policy as one sentence."""
     from dfs.admin.backups.policies import subject_of
 
@@ -62,7 +62,7 @@ def describe_policy(policy: BackupPolicy) -> str:
     return f"policy {policy.name} {what} every {every} and keeps the last {policy.keep}"
 
 
-def print_outcome(outcome: RunOutcome, *, quiet: bool) -> None:
+def print_outcome(outcome: "RunOutcome", *, quiet: bool) -> None:
     """Print what a run did for a policy. If `quiet` is set, print only its problems."""
     from dfs.admin.backups.job import NAMED
 
@@ -89,7 +89,7 @@ def print_outcome(outcome: RunOutcome, *, quiet: bool) -> None:
     click.echo(f"{outcome.policy}: {text}{expired}", file=sys.stdout)
 
 
-def print_policies(found: list[PolicyStatus], *, as_json: bool) -> None:
+def print_policies(found: "list[PolicyStatus]", *, as_json: bool) -> None:
     """Print the table of policies, followed by their errors."""
     from dfs.base.clock import SystemClock
 
@@ -122,7 +122,7 @@ def print_policies(found: list[PolicyStatus], *, as_json: bool) -> None:
     click.echo("\n".join([*table_lines(rows), *errors]))
 
 
-def _state(status: PolicyStatus, now: int) -> str:
+def _state(status: "PolicyStatus", now: int) -> str:
     if status.error or status.policy is None:
         return "failed"
     if now >= status.policy.late_at(status.record):
@@ -130,7 +130,7 @@ def _state(status: PolicyStatus, now: int) -> str:
     return "due" if status.policy.is_due(status.record, now) else "ok"
 
 
-def _status_as_dict(status: PolicyStatus, now: int) -> JsonObject:
+def _status_as_dict(status: "PolicyStatus", now: int) -> JsonObject:
     policy = status.policy
     record = status.record
     return (asdict(policy) if policy else {"name": status.name}) | {
@@ -144,7 +144,7 @@ def _status_as_dict(status: PolicyStatus, now: int) -> JsonObject:
     }
 
 
-def print_backups(found: dict[str, list[BackupVerdict]], good: str, *, as_json: bool) -> None:
+def print_backups(found: "dict[str, list[BackupVerdict]]", good: str, *, as_json: bool) -> None:
     """Print the backups of each policy. `good` is the state of a backup without a problem."""
     backups: list[CheckedBackupJson] = [
         {**backup_as_dict(policy, backup), "problem": problem}
@@ -196,7 +196,7 @@ def _failures(backup: CheckedBackupJson) -> list[str]:
 
 
 def print_cluster_restore(
-    report: ClusterRestoreReport, backup: StoredBackup, access: StoredBackup
+    report: "ClusterRestoreReport", backup: "StoredBackup", access: "StoredBackup"
 ) -> None:
     """Print what a restore of the cluster has achieved, and the next steps."""
     what = "a part of backup" if report.errors else "backup"
@@ -215,7 +215,7 @@ def print_cluster_restore(
         click.echo(f"to resume backups, run `dfs backup adopt {' '.join(report.policies)}`")
 
 
-def backup_as_dict(policy: str, backup: StoredBackup) -> BackupJson:
+def backup_as_dict(policy: str, backup: "StoredBackup") -> BackupJson:
     """Return the JSON form of a stored backup."""
     found: BackupJson = {
         "policy": policy,

@@ -160,7 +160,7 @@ def restore(
 
     damage: list[BackupDamaged] = []
 
-    async def work() -> tuple[ObjectStore, StoredBackup]:
+    async def work() -> "tuple[ObjectStore, StoredBackup]":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
             now = await cluster_now(volumes.cluster)
             if volume is None:
@@ -209,9 +209,9 @@ def restore(
 def _restore_cluster(
     cluster_path: str | None,
     policy: str,
-    store: ObjectStore,
-    catalog: BackupCatalog,
-    identities: AgeIdentities,
+    store: "ObjectStore",
+    catalog: "BackupCatalog",
+    identities: "AgeIdentities",
     at: str | None,
     *,
     old_access: bool,
@@ -225,7 +225,7 @@ def _restore_cluster(
     from dfs.client.backup.target import chunk_client
     from dfs.client.cluster.agreed_time import cluster_now
 
-    async def work() -> tuple[ClusterRestoreReport, StoredBackup, StoredBackup]:
+    async def work() -> "tuple[ClusterRestoreReport, StoredBackup, StoredBackup]":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
             chosen = select_chain(catalog, at, await cluster_now(volumes.cluster))[-1]
             access = chosen if old_access else catalog.backups[-1]
@@ -286,7 +286,7 @@ def claims(
     from dfs.cli.common.registry import with_registry
     from dfs.csi.claims import persistent_volumes
 
-    async def work(volumes: Registry) -> list[dict[str, object]]:
+    async def work(volumes: "Registry") -> list[dict[str, object]]:
         named = [await volumes.find(name) for name in dict.fromkeys(names)]
         return persistent_volumes(
             named or await volumes.list(), storage_class, key_secret, warn_printable
@@ -326,7 +326,7 @@ def fill_claims(cluster_path: str | None, identity_file: Path | None) -> None:
 
     start_logging(os.environ.get("DFS_LOG", "warning"))
 
-    def read_keys() -> AgeIdentities:
+    def read_keys() -> "AgeIdentities":
         return AgeIdentities([identity_file] if identity_file and identity_file.exists() else [])
 
     async def work() -> None:

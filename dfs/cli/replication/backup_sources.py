@@ -42,7 +42,7 @@ def warn_printable(text: str) -> None:
     warn(printable(text))
 
 
-async def find_policies(cluster_path: str | None, name: str | None) -> list[PolicyStatus]:
+async def find_policies(cluster_path: str | None, name: str | None) -> "list[PolicyStatus]":
     """Return the named policy, or all."""
     from dfs.admin.backups.policies import PolicyTable
     from dfs.client.diagnosis import reached
@@ -52,7 +52,7 @@ async def find_policies(cluster_path: str | None, name: str | None) -> list[Poli
         return await table.all() if name is None else [await table.find(name)]
 
 
-async def policy_store(cluster_path: str | None, target: str | None, name: str) -> ObjectStore:
+async def policy_store(cluster_path: str | None, target: str | None, name: str) -> "ObjectStore":
     """Open the backups of a policy. The cluster is asked only if no target is given."""
     from dfs.admin.backups.targets import normalize_target, open_store
 

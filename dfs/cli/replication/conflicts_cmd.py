@@ -80,7 +80,7 @@ def conflicts(
     if ":" in volume and path == "/":
         volume, _, path = volume.partition(":")
 
-    async def work() -> ScratchSorter[FileConflict]:
+    async def work() -> "ScratchSorter[FileConflict]":
         async with reached(cluster_file(cluster_path)) as cluster:
             info, _ = await find_volume(cluster, volume, timeout=timeout)
             if info.params:  # A user cannot read the registry.
@@ -114,7 +114,7 @@ def conflicts(
     problems.finish()
 
 
-def _lines(conflict: FileConflict) -> list[str]:
+def _lines(conflict: "FileConflict") -> list[str]:
     rows = []
     for version in conflict.versions:
         size = "directory" if version.is_dir else human_size(version.size)
@@ -123,7 +123,7 @@ def _lines(conflict: FileConflict) -> list[str]:
     return table_lines(rows)
 
 
-def _as_dict(conflict: FileConflict) -> ConflictJson:
+def _as_dict(conflict: "FileConflict") -> ConflictJson:
     versions: list[ConflictVersionJson] = [
         {
             "path": conflict.path(v.name),

@@ -99,7 +99,7 @@ def other_cluster_options[F: Callable[..., object]](flag: str) -> Callable[[F], 
 
 
 def with_both[T](
-    cluster_path: str | None, other_path: str, work: Callable[[Registry, Registry], Awaitable[T]]
+    cluster_path: str | None, other_path: str, work: "Callable[[Registry, Registry], Awaitable[T]]"
 ) -> T:
     """Run `work` with the registries of this cluster and of the other one."""
     from dfs.cli.common.client import connect_registry
@@ -157,7 +157,7 @@ def wait(
     """Run `wait` for a number of the peers with a role, or for all of them."""
     from dfs.geo.control import wait_until_sent
 
-    async def work(volumes: Registry) -> list[str]:
+    async def work(volumes: "Registry") -> list[str]:
         with ProgressLine(f"replicating {volume}") as line:
             return await wait_until_sent(volumes, volume, role, peers, timeout, line.update)
 
@@ -183,7 +183,7 @@ def show_status(cluster_path: str | None, volume: str, *, as_json: bool) -> None
     """Run `status`, which exits with status 1 if replication has an error."""
     from dfs.geo.control import current_report
 
-    async def work(volumes: Registry) -> GeoStatusJson:
+    async def work(volumes: "Registry") -> GeoStatusJson:
         report = await current_report(volumes, volume)
         return _status(volume, report, volumes.cluster.clock.elapsed_ns())
 
@@ -198,7 +198,7 @@ def show_status(cluster_path: str | None, volume: str, *, as_json: bool) -> None
         click.get_current_context().exit(1)
 
 
-def _status(volume: str, report: GeoReport, now: int) -> GeoStatusJson:
+def _status(volume: str, report: "GeoReport", now: int) -> GeoStatusJson:
     from dfs.wire.geo_report import MIRROR, SITE, SOURCE
 
     own = report.site

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 def restore_keyspace(
     cluster_path: str | None,
     policy: str,
-    store: ObjectStore,
-    catalog: BackupCatalog,
-    identities: AgeIdentities,
+    store: "ObjectStore",
+    catalog: "BackupCatalog",
+    identities: "AgeIdentities",
     at: str | None,
     prefixes: tuple[str, str],
     *,
@@ -47,7 +47,7 @@ def restore_keyspace(
         warnings.append(text)
         warn_printable(text)
 
-    async def work() -> tuple[KeyspaceRestoreReport, StoredBackup]:
+    async def work() -> "tuple[KeyspaceRestoreReport, StoredBackup]":
         async with (
             connect_registry(cluster_file(cluster_path)) as volumes,
             open_store(volumes.cluster, timeout=quorum_timeout()) as keys,

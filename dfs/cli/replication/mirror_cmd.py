@@ -59,7 +59,7 @@ def add(
     from dfs.geo.linking import LinkEnd
     from dfs.wire.geo_report import MIRROR
 
-    async def work(here: Registry, there: Registry) -> None:
+    async def work(here: "Registry", there: "Registry") -> None:
         ends = LinkEnd(here, volume, own_name), LinkEnd(there, remote_volume or volume, name)
         await add_peer(*ends, MIRROR, overwrite=overwrite)
 
@@ -94,7 +94,7 @@ def promote(cluster_path: str | None, volume: str) -> JsonObject:
     from dfs.geo.control import own_error
     from dfs.geo.settings import require_links
 
-    async def work(volumes: Registry) -> tuple[bool, str, int | None]:
+    async def work(volumes: "Registry") -> tuple[bool, str, int | None]:
         info = await volumes.find(volume)
         paused = require_links(info).paused
         error = await own_error(volumes, info)

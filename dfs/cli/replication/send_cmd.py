@@ -148,7 +148,7 @@ def send(
     wanted = f"snapshot:{snapshot}" if snapshot else at or ""
     base = f"snapshot:{since}" if since else ""
 
-    async def work() -> tuple[StreamHead, SendResult]:
+    async def work() -> "tuple[StreamHead, SendResult]":
         async with (
             destination(output, part_size, into) as where,
             reached(cluster_file(cluster_path)) as cluster,
@@ -260,7 +260,7 @@ def receive(
         async with connect_registry(cluster_file(cluster_path)) as volumes:
             return await target.token(volumes, volume)
 
-    async def work() -> tuple[ReceiveResult, bool]:
+    async def work() -> "tuple[ReceiveResult, bool]":
         with open_input(source) as stream:
             async with connect_registry(cluster_file(cluster_path)) as volumes:
                 with ProgressMeter("receive") as meter:
@@ -328,7 +328,7 @@ def _check(source: str, as_json: bool) -> None:
     from dfs.cli.replication.streams import open_input
     from dfs.client.backup.checking import check
 
-    async def work() -> tuple[StreamHead, SendResult]:
+    async def work() -> "tuple[StreamHead, SendResult]":
         with open_input(source) as stream, ProgressMeter("check") as meter:
             return await check(stream.reader(), expect=meter.expect, progress=meter.done)
 
@@ -342,7 +342,7 @@ def _check(source: str, as_json: bool) -> None:
     click.echo(printable(f"whole: {text}{since}"))
 
 
-def _as_dict(head: StreamHead, found: SendResult) -> StreamJson:
+def _as_dict(head: "StreamHead", found: "SendResult") -> StreamJson:
     return {
         "volume": head.volume,
         "snapshot": head.snapshot,

@@ -61,7 +61,7 @@ def add(
     from dfs.geo.linking import LinkEnd
     from dfs.wire.geo_report import SITE
 
-    async def work(here: Registry, there: Registry) -> VolumeLinks:
+    async def work(here: "Registry", there: "Registry") -> "VolumeLinks":
         ends = LinkEnd(here, volume, own_name), LinkEnd(there, remote_volume or volume, name)
         return await add_peer(*ends, SITE)
 
@@ -84,7 +84,7 @@ def link(cluster_path: str | None, other_path: str, remote_volume: str, volume: 
     from dfs.admin.geo import link_sites
     from dfs.geo.linking import LinkEnd
 
-    async def work(here: Registry, there: Registry) -> str:
+    async def work(here: "Registry", there: "Registry") -> str:
         return await link_sites(LinkEnd(here, volume), LinkEnd(there, remote_volume or volume))
 
     peer = geo.with_both(cluster_path, other_path, work)
@@ -152,7 +152,7 @@ def policy(cluster_path: str | None, as_json: bool, volume: str, rules: tuple[st
     """
     from dfs.geo.control import require_site, set_policy
 
-    async def work(volumes: Registry) -> VolumeLinks:
+    async def work(volumes: "Registry") -> "VolumeLinks":
         if rules:
             return await set_policy(volumes, volume, rules)
         return require_site(await volumes.find(volume))
@@ -187,7 +187,7 @@ def remove(cluster_path: str | None, volume: str, name: str, force: bool = False
     from dfs.admin.geo import remove_site
     from dfs.wire.geo_report import SITE
 
-    async def work(volumes: Registry) -> VolumeLinks:
+    async def work(volumes: "Registry") -> "VolumeLinks":
         return await remove_site(volumes, volume, name, force=force, warn=warn)
 
     links = with_registry(cluster_path, work)

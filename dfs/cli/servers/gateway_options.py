@@ -39,7 +39,7 @@ class ListenFields(_PlainListenOptions):
 
     host: str
     port: int
-    tls: SSLContext | None
+    tls: "SSLContext | None"
     metrics: tuple[str, int] | None
     timeout: float
 

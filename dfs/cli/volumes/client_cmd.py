@@ -73,7 +73,7 @@ def list_(volume: str | None, cluster_path: str | None, as_json: bool) -> None:
     click.get_current_context().exit(1 if failures else 0)
 
 
-async def _find_clients(file: Path, name: str | None) -> tuple[list[VolumeClient], list[str]]:
+async def _find_clients(file: Path, name: str | None) -> "tuple[list[VolumeClient], list[str]]":
     import trio
 
     from dfs.client.check.clients import list_clients
@@ -108,7 +108,7 @@ async def _find_clients(file: Path, name: str | None) -> tuple[list[VolumeClient
     return found, sorted(failures)
 
 
-def _client_row(each: VolumeClient) -> tuple[str, ...]:
+def _client_row(each: "VolumeClient") -> tuple[str, ...]:
     kinds = Counter(lease.kind for lease in each.leases)
     leases = ", ".join(f"{number} {kind}" for kind, number in sorted(kinds.items()))
     if any(lease.root == ROOT_INO and lease.kind == "write" for lease in each.leases):
@@ -259,7 +259,7 @@ def locks(where: str, cluster_path: str | None, as_json: bool) -> None:
         click.echo(printable(f"not reported by {each.client}, {each.name}: {each.reason}"))
 
 
-async def _find_locks(file: Path, place: VolumeLocation) -> tuple[Locks, list[UnreportedClient]]:
+async def _find_locks(file: Path, place: VolumeLocation) -> "tuple[Locks, list[UnreportedClient]]":
     from dfs.cli.common.client import session_name
     from dfs.cli.common.invocation import interruptible
     from dfs.cli.common.lookup import prefix_errors
@@ -285,7 +285,7 @@ async def _find_locks(file: Path, place: VolumeLocation) -> tuple[Locks, list[Un
     return sorted(shown, key=lambda each: (each[0], each[1].state, each[1].start)), unreported
 
 
-def _lock_row(path: bytes, lock: ListedLock) -> tuple[str, ...]:
+def _lock_row(path: bytes, lock: "ListedLock") -> tuple[str, ...]:
     span = f"{lock.start}-{'end' if lock.end is None else lock.end}"
     cells = (
         os.fsdecode(path),

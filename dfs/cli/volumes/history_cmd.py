@@ -48,7 +48,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     from dfs.client.diagnosis import reached
     from dfs.client.session.naming import summarize_sessions
 
-    async def work() -> list[State]:
+    async def work() -> "list[State]":
         async with reached(cluster_file(cluster_path)) as cluster:
             past, _ = await open_history(cluster, volume)
             return past.history
@@ -90,7 +90,7 @@ def purge(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> Non
     if not place.name:
         raise click.UsageError(f"{place} is the root of the volume, which cannot be purged")
 
-    async def work() -> PurgeResult:
+    async def work() -> "PurgeResult":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
             info = await volumes.find(place.volume)
             try:

@@ -43,8 +43,8 @@ if TYPE_CHECKING:
 
 class _FoundVolume(NamedTuple):
     volume_id: bytes
-    state: State | None  # for `--at`
-    block: BlockVolumeSpec | None
+    state: "State | None"  # for `--at`
+    block: "BlockVolumeSpec | None"
 
 
 class _MountValues(TypedDict):

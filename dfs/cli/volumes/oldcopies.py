@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from dfs.client.states import State
 
 
-async def copies_in_state(volumes: Registry, volume: str, state: State) -> int:
+async def copies_in_state(volumes: "Registry", volume: str, state: "State") -> int:
     """Return the redundancy class at a restore point; 0 means the cluster's default."""
     from dfs.client.data.replication import read_copies
     from dfs.client.session.view.fixed import FixedSession
@@ -27,7 +27,7 @@ async def copies_in_state(volumes: Registry, volume: str, state: State) -> int:
     )
 
 
-def warn_of_old_copies(cluster: Cluster, volume: str, then: int, now: int) -> None:
+def warn_of_old_copies(cluster: "Cluster", volume: str, then: int, now: int) -> None:
     """Warn if data of the class `then` is back in a volume that asks for `now`."""
     then = then or cluster.get_map().n
     now = now or cluster.get_map().n
@@ -39,7 +39,7 @@ def warn_of_old_copies(cluster: Cluster, volume: str, then: int, now: int) -> No
         )
 
 
-def warn_if_too_small(receiver: Cluster) -> None:
+def warn_if_too_small(receiver: "Cluster") -> None:
     """Warn if a cluster has accepted erasure-coded data that its hosts cannot spread safely."""
     from dfs.cluster.erasure.stripes import refusal
 

@@ -53,7 +53,7 @@ def quota() -> None:
 
 
 @asynccontextmanager
-async def _changing(cluster_path: str | None, name: str) -> AsyncIterator[FileSystem]:
+async def _changing(cluster_path: str | None, name: str) -> "AsyncIterator[FileSystem]":
     """Open a volume in order to change its directory quotas."""
     from dfs.cli.common.client import volume
     from dfs.client.opening import find_volume, granted_volumes
@@ -200,7 +200,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
         click.echo(f"usage as of {human_duration(rows[0]['age'])} ago")
 
 
-def _row(path: str | None, limits: DirectoryQuota, answer: SumsAnswer) -> DirectoryQuotaJson:
+def _row(path: str | None, limits: "DirectoryQuota", answer: "SumsAnswer") -> DirectoryQuotaJson:
     """`path` is None for a deleted directory, whose number another inode may have by now."""
     used = None if path is None else (answer.sums or {})[limits.ino]
     return {

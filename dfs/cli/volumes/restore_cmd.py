@@ -74,7 +74,7 @@ class PathChangeJson(_InodeJson):
     old_path: str | None
 
 
-async def open_history(cluster: Cluster, volume: str) -> tuple[RestorePoints, FixedSession]:
+async def open_history(cluster: "Cluster", volume: str) -> "tuple[RestorePoints, FixedSession]":
     """Return the restore points of a volume, and a session that can read any of them."""
     from dfs.client.opening import find_history
     from dfs.client.session.view.fixed import FixedSession
@@ -107,7 +107,7 @@ def log(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> None:
     from dfs.client.history.versions import history_of
     from dfs.client.session.naming import summarize_sessions
 
-    async def work() -> tuple[PathHistory, State]:
+    async def work() -> "tuple[PathHistory, State]":
         async with reached(cluster_file(cluster_path)) as cluster:
             past, session = await open_history(cluster, place.volume)
             now = await current_state(cluster, session.volume, deadline=quorum_timeout())
@@ -143,7 +143,7 @@ def log(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> None:
         )
 
 
-def _what(volume: str, version: PathVersion) -> str:
+def _what(volume: str, version: "PathVersion") -> str:
     from dfs.client.history.versions import OLDEST
 
     if version.inode is not None and OLDEST in version.what:
@@ -154,7 +154,7 @@ def _what(volume: str, version: PathVersion) -> str:
     return f"{what} {'to' if version.inode is None else 'from'} {_place(volume, version.other)}"
 
 
-def _size(inode: Inode | None) -> str:
+def _size(inode: "Inode | None") -> str:
     if inode is None:
         return ""
     return (
@@ -164,11 +164,11 @@ def _size(inode: Inode | None) -> str:
     )
 
 
-def _place(volume: str, names: Names) -> VolumeLocation:
+def _place(volume: str, names: "Names") -> VolumeLocation:
     return VolumeLocation(volume, b"/" + b"/".join(names), directory=False)
 
 
-def _version_as_dict(volume: str, version: PathVersion, *, kept: bool) -> PathVersionJson:
+def _version_as_dict(volume: str, version: "PathVersion", *, kept: bool) -> PathVersionJson:
     other = _place(volume, version.other).text if version.other else None
     return {
         "time_ns": version.state.time,
@@ -182,7 +182,7 @@ def _version_as_dict(volume: str, version: PathVersion, *, kept: bool) -> PathVe
     }
 
 
-def _inode_as_dict(inode: Inode | None) -> _InodeJson:
+def _inode_as_dict(inode: "Inode | None") -> _InodeJson:
     if inode is None:
         return {}
     return {
@@ -221,7 +221,7 @@ def diff(
     from dfs.client.diagnosis import reached
     from dfs.client.history.changes import pinned_changes
 
-    async def work() -> Sequence[PathChange]:
+    async def work() -> "Sequence[PathChange]":
         async with reached(cluster_file(cluster_path)) as cluster:
             past, session = await open_history(cluster, volume)
             now = await cluster_now(cluster)
@@ -240,11 +240,11 @@ def diff(
         click.echo(printable(f"{change.what:10}  {before}{_path(change.path)}"))
 
 
-def _path(names: Names) -> str:
+def _path(names: "Names") -> str:
     return "/" + os.fsdecode(b"/".join(names))
 
 
-def _change_as_dict(change: PathChange) -> PathChangeJson:
+def _change_as_dict(change: "PathChange") -> PathChangeJson:
     return {
         "what": change.what,
         "path": _path(change.path),
@@ -315,7 +315,7 @@ def restore(
     closed = 0  # paths that keep today's permissions
     narrowed = 0  # paths that get neither those nor their old ones
 
-    def counting_rule(entry: RestoredEntry) -> FilePermissions:
+    def counting_rule(entry: RestoredEntry) -> "FilePermissions":
         nonlocal closed, narrowed
         wanted = without_new_readers(entry)
         closed += entry.original != wanted == entry.replaced
@@ -395,7 +395,7 @@ def _whole_volume(place: VolumeLocation, at: str) -> click.UsageError:
     )
 
 
-async def _original_place(past: FileSystem, place: VolumeLocation, at: str) -> VolumeLocation:
+async def _original_place(past: "FileSystem", place: VolumeLocation, at: str) -> VolumeLocation:
     """Return where the restored entry was, as a path without symbolic links and `..`."""
     from dfs.client.paths import real_path
 
@@ -409,7 +409,7 @@ async def _original_place(past: FileSystem, place: VolumeLocation, at: str) -> V
 
 
 async def _chosen_place(
-    fs: FileSystem, source: Attr, place: VolumeLocation, target: VolumeLocation
+    fs: "FileSystem", source: "Attr", place: VolumeLocation, target: VolumeLocation
 ) -> VolumeLocation:
     """Return the path that the restored entry gets with `--to`."""
     from dfs.cli.common.lookup import final_target, prefix_errors

@@ -92,7 +92,7 @@ def create(
 
     unresponsive: list[str] = []
 
-    async def work(volumes: Registry) -> State:
+    async def work(volumes: "Registry") -> "State":
         state: State | None = None
         if at is not None:
             past = await volumes.read(partial(read_restore_points, info=await volumes.find(volume)))
@@ -129,7 +129,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_history
 
-    async def work() -> list[State]:
+    async def work() -> "list[State]":
         async with reached(cluster_file(cluster_path)) as cluster:
             _, past = await find_history(cluster, volume, timeout=quorum_timeout())
         return sorted(past.snapshots, key=lambda state: (state.time, state.seq))
@@ -182,7 +182,7 @@ def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, 
     from dfs.client.rollback import roll_back
     from dfs.client.snapshots import find_snapshot
 
-    async def work(volumes: Registry) -> State:
+    async def work(volumes: "Registry") -> "State":
         by = session_name(volumes.cluster)
         then = await copies_in_state(volumes, volume, await find_snapshot(volumes, volume, name))
         try:
@@ -217,7 +217,7 @@ def delete(cluster_path: str | None, as_json: bool, volume: str, names: tuple[st
     from dfs.cli.display.problems import ErrorReporter
     from dfs.client.snapshots import delete_snapshot
 
-    async def work(volumes: Registry) -> JsonObject:
+    async def work(volumes: "Registry") -> JsonObject:
         await volumes.find(volume)
         deleted = []
         for name in names:
@@ -235,7 +235,7 @@ def delete(cluster_path: str | None, as_json: bool, volume: str, names: tuple[st
     problems.finish()
 
 
-def as_dict(volume: str, state: State) -> SnapshotJson:
+def as_dict(volume: str, state: "State") -> SnapshotJson:
     """Return the JSON form of a snapshot."""
     return {
         "volume": volume,

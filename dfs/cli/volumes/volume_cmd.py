@@ -152,7 +152,7 @@ def create(
     }
     params = {key: value for key, value in given.items() if value}
 
-    async def work() -> VolumeInfo:
+    async def work() -> "VolumeInfo":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
             created = await volumes.create(name, params)
             return with_default_copies(created, volumes.cluster.get_map())
@@ -207,7 +207,7 @@ def clone(
         raise click.UsageError("--snapshot and --at cannot be used together")
     when = SNAPSHOT + snapshot if snapshot else at
 
-    async def work() -> VolumeInfo:
+    async def work() -> "VolumeInfo":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
             state = None
             if when:
@@ -249,7 +249,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     unknown: dict[str, str] = {}  # name -> why its size is not known
     held: dict[str, int] = {}  # name -> what its quota counts
 
-    async def work() -> list[tuple[VolumeInfo, VolumeUsage | None]]:
+    async def work() -> "list[tuple[VolumeInfo, VolumeUsage | None]]":
         async with reached(cluster_file(cluster_path)) as cluster:
             found = await list_volumes(cluster, timeout=quorum_timeout())
             created = [v.volume_id for v in found if v.state == "created"]
@@ -492,7 +492,7 @@ def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> JsonO
         async with connect_registry(file, mode="ro") as volumes:
             await volumes.find_any_state(name)
 
-    async def work() -> VolumeInfo:
+    async def work() -> "VolumeInfo":
         async with connect_registry(file) as volumes:
             try:
                 return await volumes.delete(name, force=force, by=session_name(volumes.cluster))

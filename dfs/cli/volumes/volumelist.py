@@ -49,7 +49,7 @@ def quota_in_words(size: int | None, files: int | None) -> str:
 
 
 def table(
-    found: list[tuple[VolumeInfo, VolumeUsage | None]],
+    found: "list[tuple[VolumeInfo, VolumeUsage | None]]",
     health: dict[str, str] | None = None,
     held: dict[str, int] | None = None,
 ) -> list[str]:
@@ -82,12 +82,12 @@ def table(
     return table_lines(rows, right=range(1, 6), gap=" ")
 
 
-def claim_of(entry: VolumeInfo) -> str | None:
+def claim_of(entry: "VolumeInfo") -> str | None:
     """Return NAMESPACE/NAME of the Kubernetes claim for which a volume was created."""
     return own_record(entry.name, entry.params).get("claim") or None
 
 
-def with_default_copies(entry: VolumeInfo, cluster: ClusterMap) -> VolumeInfo:
+def with_default_copies(entry: "VolumeInfo", cluster: "ClusterMap") -> "VolumeInfo":
     """Replace the cluster's replica count as of the volume's creation with the current one."""
     from dfs.cluster.map import CHUNK
 
@@ -96,13 +96,13 @@ def with_default_copies(entry: VolumeInfo, cluster: ClusterMap) -> VolumeInfo:
     return entry._replace(params=as_volume_params(params))
 
 
-def copies_of(entry: VolumeInfo, used: VolumeUsage | None) -> int:
+def copies_of(entry: "VolumeInfo", used: "VolumeUsage | None") -> int:
     """Return the current redundancy class, or the registered one if the usage is unknown."""
     number = entry.params.get("copies", 0) if used is None else used.copies
     return int(number or entry.params["n"])
 
 
-def usage_as_dict(used: VolumeUsage | None) -> VolumeUsageJson:
+def usage_as_dict(used: "VolumeUsage | None") -> VolumeUsageJson:
     """Return usage and quotas for JSON."""
     if used is None:
         return {"bytes": None, "inodes": None, "quota_bytes": None, "quota_files": None}
@@ -114,7 +114,7 @@ def usage_as_dict(used: VolumeUsage | None) -> VolumeUsageJson:
     }
 
 
-def entry_as_dict(info: VolumeInfo) -> VolumeEntryJson:
+def entry_as_dict(info: "VolumeInfo") -> VolumeEntryJson:
     """Return the JSON form of a registry entry."""
     return {
         "name": info.name,

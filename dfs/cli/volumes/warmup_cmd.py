@@ -82,7 +82,7 @@ def warmup(
             f" {human_size(totals.already_cached_bytes)} already cached"
         )
 
-    async def work(fs: FileSystem, top: VolumeLocation, problems: ErrorReporter) -> None:
+    async def work(fs: "FileSystem", top: VolumeLocation, problems: "ErrorReporter") -> None:
         with ProgressLine("warming up", summary):
             await warm_up(
                 fs,

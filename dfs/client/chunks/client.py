@@ -173,7 +173,7 @@ class ChunkClient:
         """Whether `encrypt` was called."""
         return self._sealer is not None
 
-    def encrypt(self, sealer: Sealer) -> None:
+    def encrypt(self, sealer: "Sealer") -> None:
         """Encrypt and decrypt chunks with `sealer`. Call this before the first put or read."""
         self._sealer = self._reader.sealer = self._reader.short_circuit.sealer = sealer
 

@@ -87,7 +87,7 @@ class ChunkLocation:
         node: int,
         position: tuple[int, ...],
         file: Descriptor,
-        sealer: Sealer | None,
+        sealer: "Sealer | None",
     ) -> None:
         self.chunk_id = chunk_id
         self.node = node

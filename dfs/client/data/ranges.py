@@ -136,7 +136,7 @@ class RangeOperations:
             await self._files.truncator.edit(file, change, check)
 
     async def overwrite_if_untouched(
-        self, file: OpenFile, offset: int, data: Buffer, is_untouched: Callable[[Txn], bool]
+        self, file: OpenFile, offset: int, data: "Buffer", is_untouched: Callable[[Txn], bool]
     ) -> bool:
         """Commit `data` if its range `is_untouched`, and return whether that has happened.
 

@@ -29,7 +29,7 @@ _U32 = struct.Struct(">I")
 class CacheFormat:
     """Names, encodes and verifies the cache files of one volume and its clones."""
 
-    def __init__(self, salt: bytes, sealer: Sealer | None) -> None:
+    def __init__(self, salt: bytes, sealer: "Sealer | None") -> None:
         self._key = blake3(salt, derive_key_context="dfs disk cache 1").digest()
         self._sealer = sealer
         self._overhead = _U32.size + DIGEST + (OVERHEAD if sealer else 0)

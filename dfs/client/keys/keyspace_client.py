@@ -144,7 +144,7 @@ class KeyspaceClient(KV):
         self._refreshed[keyspace.id] = now
         return found[0]
 
-    def _strict(self) -> StrictVolumes:
+    def _strict(self) -> "StrictVolumes":
         if self._volumes is None:
             from dfs.client.keys.strict_volumes import StrictVolumes  # slow to import
 

@@ -34,7 +34,7 @@ class PinnedKeyClient(TypedKeyClient):
         """See `KeyspaceClient.find_keyspaces`."""
         return await self._store.find_keyspaces(prefix)
 
-    def _strict(self) -> StrictVolumes:
+    def _strict(self) -> "StrictVolumes":
         return self._store._strict()
 
     async def _routed[T](self, key: bytes, call: Callable[[Keyspace | None], Awaitable[T]]) -> T:

@@ -53,7 +53,7 @@ class KeyStore(TypedKeyClient):
 
     async def import_keys(
         self, source: BinaryIO, *, warn: Callable[[str], None] | None = None
-    ) -> ImportReport:
+    ) -> "ImportReport":
         """Give the keys of an export or of plain JSON lines their values, and create keyspaces.
 
         A damaged file raises `Corrupt`, and a repeated key or one that does not fit its keyspace

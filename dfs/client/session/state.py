@@ -150,7 +150,7 @@ class SessionState:
         """Whether the session of this generation is still active."""
         return generation == self.generation and self.active
 
-    def begin(self, sid: SessionId, params: VolumeParams, view: View) -> None:
+    def begin(self, sid: SessionId, params: VolumeParams, view: "View") -> None:
         """Record that the leader has opened a session."""
         rolled_back = self.generation > 0 and timeline_of(params) != timeline_of(self.params)
         self.params = params

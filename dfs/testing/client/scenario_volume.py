@@ -493,12 +493,12 @@ def _mutate(world: WholeCluster, mutant: str | None) -> None:
         world.wrap_folder = _forgetful
 
 
-def _first_page_last(real: Callable[..., Any], number: int, plain: memoryview, *rest: Any) -> Any:
+def _first_page_last(real: "Callable[..., Any]", number: int, plain: memoryview, *rest: Any) -> Any:
     rotated = b"".join((plain[pages.PAGE :], plain[: pages.PAGE]))
     return real(number, memoryview(rotated), *rest)
 
 
-def _forgetful(folder: TreeBuilder) -> TreeBuilder:
+def _forgetful(folder: "TreeBuilder") -> "TreeBuilder":
     async def forget(root: bytes, salt: bytes, entries: Any) -> tuple[bytes, int]:
         return await folder(root, salt, entries[:-1])
 

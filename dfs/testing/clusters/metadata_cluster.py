@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import cache
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 import trio
 
@@ -156,9 +156,8 @@ class RawVolumeClient:
         self, number: int, method: str, *args: Any, timeout: float = 2.0
     ) -> tuple[Any, ...]:
         address = self.cluster.map().address(METADATA, number)
-        result: tuple[Any, ...]
         result, _ = await self.endpoint.call(address, method, args, timeout=timeout)
-        return result
+        return cast("tuple[Any, ...]", result)
 
     async def ask(self, method: str, volume: bytes, *args: Any, within: float = 30.0) -> Any:
         """Try the replicas in turn until one returns a result or a permanent error."""

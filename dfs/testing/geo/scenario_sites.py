@@ -14,6 +14,7 @@ once.
 
 import logging
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
@@ -60,7 +61,7 @@ MUTANTS = {
     "no_chunks": "a fetch copies no chunks",
     "mirror_in_parts": "a mirror commits a difference in several transactions",
 }
-_WRAPPERS: dict[str, list[Wrapper]] = {
+_WRAPPERS: Mapping[str, Sequence[Wrapper]] = {
     "trees_collected": [(states, "named_trees", _hidden_from_collector)],
     "no_chunks": [(TreeFetcher, "_copy", _no_chunks)],
     "mirror_in_parts": [(MirrorRole, "_effects", _half_of)],

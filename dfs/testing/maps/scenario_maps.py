@@ -18,7 +18,7 @@ import copy
 from collections.abc import Iterator
 from dataclasses import replace
 from random import Random
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 from unittest import mock
 
 import trio
@@ -128,7 +128,6 @@ class LoadClient:
             hint = None
             turn += 1
             try:
-                answer: tuple[Any, ...]
                 answer, _ = await self.endpoint.call(
                     current.address(METADATA, to),
                     method,
@@ -145,7 +144,7 @@ class LoadClient:
                         await self.keeper.fetch(machines[turn % len(machines)].address, timeout=1)
                 await trio.sleep(self.random.uniform(0.02, 0.2))
             else:
-                return answer
+                return cast("tuple[Any, ...]", answer)
 
     async def run(self) -> None:
         nonce = b"client%010d" % self.number

@@ -7,10 +7,10 @@ from typing import Any
 from unittest import mock
 
 # A class or module, the name of its function, and a replacement that gets the original first.
-Wrapper = tuple[object, str, Callable[..., Any]]
+Wrapper = tuple[object, str, Callable[..., object]]
 
 
-def _bind(function: Callable[..., Any], real: Any) -> Callable[..., Any]:
+def _bind(function: Callable[..., object], real: Any) -> Callable[..., Any]:
     return functools.wraps(real)(lambda *args, **options: function(real, *args, **options))
 
 

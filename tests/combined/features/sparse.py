@@ -9,6 +9,7 @@ from tests.combined.compare import expect, read_all
 from tests.combined.features.files import SIZES, write
 from tests.combined.features.handles import OFFSETS, READABLE, WRITABLE, handle_of_kind
 from tests.combined.features.mounts import writable_mount
+from tests.support import syscalls
 
 KEEP_SIZE, PUNCH_HOLE = 1, 2
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -17,7 +18,7 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 def copy_range(source, target, length, source_offset, target_offset):
     """Copy until the kernel reports the end of the source; returns the number of bytes."""
     done = 0
-    while copied := os.copy_file_range(
+    while copied := syscalls.copy_file_range(
         source, target, length - done, source_offset + done, target_offset + done
     ):
         done += copied

@@ -17,6 +17,7 @@ import pytest
 
 from dfs.metadata.intents.ring import RING
 from tests.mount.differential import content, tree, umask
+from tests.support import syscalls
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.waiting import wait_until
 
@@ -63,7 +64,7 @@ def sync_in_every_way(top):
 
     os.write(file("o_sync", BIG, os.O_SYNC), BIG)
     os.write(file("o_dsync", b"small", os.O_DSYNC), b"small")
-    os.pwritev(file("rwf_dsync", b"one write"), [b"one write"], 0, os.RWF_DSYNC)
+    syscalls.pwritev(file("rwf_dsync", b"one write"), [b"one write"], 0, syscalls.RWF_DSYNC)
     direct = mmap.mmap(-1, 4096)
     direct.write(b"direct" * 600)
     os.pwritev(file("o_direct", direct[:], os.O_DIRECT | os.O_SYNC), [direct], 0)

@@ -10,6 +10,7 @@ import importlib
 import json
 import os
 import pkgutil
+import runpy
 import select
 import signal
 import socket
@@ -17,6 +18,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
+SYSCALLS = runpy.run_path(ROOT / "tests/support/syscalls.py")  # ROOT is not on the import path.
 CHEAP_KEY_COST = 8  # log2 of the parameter n of scrypt
 MAX_REQUEST = 1 << 20
 
@@ -62,7 +64,7 @@ def serve(tree, directory):
 def _report_status(pid, reply):
     """Send the exit status of a command, or kill the command if the caller stops waiting."""
     try:
-        if reply in select.select([os.pidfd_open(pid), reply], [], [])[0]:
+        if reply in select.select([SYSCALLS["pidfd_open"](pid), reply], [], [])[0]:
             os.kill(pid, signal.SIGKILL)
         os.write(reply, b"%d" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
     finally:

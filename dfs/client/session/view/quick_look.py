@@ -67,7 +67,9 @@ class QuickLook:
         promises: dict[int, _Ballot | None] = {}
         arrived = trio.lowlevel.ParkingLot()
 
-        def on_reply(node: int, answer: tuple[watch_rpc.PromisedReply, Buffer] | DfsError) -> None:
+        def on_reply(
+            node: int, answer: "tuple[watch_rpc.PromisedReply, Buffer] | DfsError"
+        ) -> None:
             if isinstance(answer, DfsError):
                 promises[node] = None
             else:

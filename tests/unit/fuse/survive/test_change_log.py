@@ -7,13 +7,14 @@ import trio
 
 from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.fuse.survive.handoff_log import HandoffLog
+from dfs.system import linux
 from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file, write_file
 from tests.unit.fuse.survive.successor import Successor
 
 
 @pytest.fixture
 def handoff():
-    file = os.memfd_create("handoff")
+    file = linux.memfd_create("handoff")
     yield lambda: HandoffLog(file, 1 << 22)
     os.close(file)
 

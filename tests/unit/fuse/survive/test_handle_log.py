@@ -17,6 +17,7 @@ from dfs.fuse.survive.inode_log import InodeRecords
 from dfs.fuse.survive.lock_log import LoggedLocks
 from dfs.fuse.survive.loss_log import LoggedCrashes
 from dfs.fuse.survive.record_kinds import RecordKind
+from dfs.system import linux
 from tests.unit.client.support import filesystem, new_leader
 
 OWNER, PID = 7, 1234
@@ -25,7 +26,7 @@ LOCK = KernelLock(0, 9, fcntl.F_WRLCK, PID)
 
 @pytest.fixture
 def file():
-    fd = os.memfd_create("handoff")
+    fd = linux.memfd_create("handoff")
     yield fd
     os.close(fd)
 

@@ -15,11 +15,12 @@ from dfs.errors import ConfigError
 from dfs.fuse.survive import handoff_log as module
 from dfs.fuse.survive.handoff_log import SPACES, HandoffLog, HandoffLogFull
 from dfs.fuse.survive.record_kinds import RecordKind
+from dfs.system import linux
 
 
 @pytest.fixture
 def file():
-    fd = os.memfd_create("handoff")
+    fd = linux.memfd_create("handoff")
     yield fd
     os.close(fd)
 

@@ -10,6 +10,7 @@ import trio
 from dfs.fuse.cache.pages.mapped_pages import LINGER, MappedPages
 from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.fuse.survive.handoff_log import HandoffLog
+from dfs.system import linux
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.survive.successor import Successor
 
@@ -51,7 +52,7 @@ class Mount:
 
 @pytest.fixture
 def mount():
-    file = os.memfd_create("handoff")
+    file = linux.memfd_create("handoff")
     yield Mount(file)
     os.close(file)
 

@@ -20,13 +20,14 @@ from dfs.fuse.survive.inode_log import LoggedInodes
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions
+from dfs.system import linux
 from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
 @pytest.fixture
 def file():
-    fd = os.memfd_create("handoff")
+    fd = linux.memfd_create("handoff")
     yield fd
     os.close(fd)
 

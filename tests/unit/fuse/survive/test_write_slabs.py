@@ -15,11 +15,12 @@ from dfs.fuse.survive.handoff_log import SPACE_SIZE, SPACES, HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer
 from dfs.fuse.survive.write_slabs import MIN_WRITE, SLAB, TRIM_INTERVAL
+from dfs.system import linux
 
 
 @pytest.fixture
 def file():
-    fd = os.memfd_create("handoff")
+    fd = linux.memfd_create("handoff")
     yield fd
     os.close(fd)
 
