@@ -13,7 +13,7 @@ on:
         type: string
         default: ""
       newest-python:
-        description: Use the newest Python of conda-forge instead of Debian's
+        description: Use the newest Python of conda-forge instead of that in .python-version
         type: boolean
         default: false
 
@@ -32,10 +32,10 @@ jobs:
       # The tests mount file systems and create namespaces. An init process reaps their daemons.
       options: --privileged --init
     steps:
-      - name: Install Git and Python
+      - name: Install Git
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates git procps python3
+          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates git procps
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v5
         with:
@@ -46,10 +46,11 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - name: Install the newest Python
-        if: inputs.newest-python
+      - name: Install Python
+        env:
+          RELATION: ${{ inputs.newest-python && '>=' || '=' }}
         run: |
-          micromamba create -q -y -p /opt/python -c conda-forge python
+          micromamba create -q -y -p /opt/python -c conda-forge "python$RELATION$(cat .python-version)"
           /opt/python/bin/python --version
           echo DFS_PYTHON=/opt/python/bin/python >> "$GITHUB_ENV"
       - name: Run the tests

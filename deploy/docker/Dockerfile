@@ -1,14 +1,16 @@
 # One image for the daemons, the mount and the command line.
 #   docker build -f deploy/docker/Dockerfile -t dfs:0.7 .
 # The daemons run as user dfs (uid 7400); only a FUSE mount needs root and /dev/fuse.
-# BASE pins one image of Debian 12; `docker buildx imagetools inspect debian:bookworm-slim` shows the newest digest.
-ARG BASE=debian:bookworm-slim@sha256:734a72b3d6142a71993b4bc580ca01d8ca687f77a2c422d96a961d3376b179bc
+# BASE is Debian with `python3` and its pip on PATH. Add a digest to it for a reproducible build.
+ARG BASE=python:3.15-slim-bookworm
 
+# The base has no bytecode of the standard library, and the daemons' user could not write it.
 FROM $BASE AS system
 RUN apt-get update \
  && apt-get upgrade -y \
- && apt-get install -y --no-install-recommends ca-certificates e2fsprogs fuse3 libfuse3-3 python3 tini xfsprogs \
- && rm -rf /var/lib/apt/lists/* /var/cache/apt/*
+ && apt-get install -y --no-install-recommends ca-certificates e2fsprogs fuse3 libfuse3-3 tini xfsprogs \
+ && rm -rf /var/lib/apt/lists/* /var/cache/apt/* \
+ && python3 -c 'import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path("stdlib"), quiet=2)'
 
 # The dependencies have their own stages and layer, so that they are installed again only when their list changes.
 FROM system AS requirements
@@ -22,7 +24,7 @@ print(*sum(extras, project["dependencies"]), sep="\n")' \
 
 FROM system AS dependencies
 RUN apt-get update \
- && apt-get install -y --no-install-recommends gcc libc6-dev libfuse3-dev pkg-config python3-dev python3-pip
+ && apt-get install -y --no-install-recommends gcc libc6-dev libfuse3-dev pkg-config
 WORKDIR /src
 COPY --from=requirements /src/requirements.txt ./
 COPY requirements.lock ./

@@ -4,7 +4,7 @@
     workload.py MOUNT_DIR [--only a,b] [--skip a,b] [--peer NAME] [--run N]
                 [--remount CMD] [--pids CMD] [--link CMD] [--scratch DIR] [--scale X] [--cap S]
 
-Pure standard library (Python 3.11).  Compare only results of the same version of this file.
+Pure standard library.  Compare only results of the same version of this file.
 --scale multiplies the sizes, file counts and durations in the definitions, except
 for those of readdir_1k and mdtest.  Compare only results of the same scale.
 --cap ends the random I/O, append, small-file and database workloads after that

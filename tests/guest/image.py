@@ -12,6 +12,7 @@ from pathlib import Path
 
 from tests.guest import manual
 from tests.manual.pages import ROOT
+from tests.support.hosts import conda_python
 
 CACHE = Path(os.environ.get("DFS_GUEST_CACHE") or Path.home() / ".cache/dfs-guest")
 # What any server has.  The packages that dfs needs come from the manual.
@@ -21,6 +22,8 @@ SERVER = [
     *("systemd-sysv", "dbus", "libpam-systemd", "passwd", "procps", "curl", "openssl"),
 ]
 USER = "carol"
+PYTHON = f"python{conda_python.VERSION}"
+RELEASE_0_6 = "0f38d05"  # the last release that runs on Debian's own Python
 NEW_CHECKOUT = "/usr/src/dfs"  # the work tree, on a machine that has an earlier release
 TEST_CHECKOUT = "/opt/dfs"
 TEST_PACKAGES = ["pytest", "hypothesis", "pyfuse3"]
@@ -54,9 +57,11 @@ def build_server(directory, commit=None):
     """A machine on which root has installed the work tree, or the release `commit`."""
     with _root(directory) as root:
         _check_out(root / "opt/dfs", commit)
+        if commit:
+            shutil.copytree(_wheels_of_releases(), root / "wheels", dirs_exist_ok=True)
         _chroot(root, manual.INSTALL.text(commit))
         if commit:
-            _chroot(root, manual.INSTALL.text())  # The manual of 0.3 installs no extras.
+            _chroot(root, manual.INSTALL.text(RELEASE_0_6))  # The manual of 0.3 installs no extras.
             _check_out(Path(f"{root}{NEW_CHECKOUT}"))
 
 
@@ -78,7 +83,7 @@ def build_test_machine(directory):
         _check_out(Path(f"{root}{TEST_CHECKOUT}"))
         _chroot(
             root,
-            f"cd {TEST_CHECKOUT}; python3 -m venv .venv\n"
+            f"cd {TEST_CHECKOUT}; {PYTHON} -m venv .venv\n"
             f".venv/bin/pip install -q -c requirements.lock -e '.[s3,dashboard]' {' '.join(TEST_PACKAGES)}\n"
             ".venv/bin/python -m compileall -q dfs/*/ dfs/*.py tests/support\n"
             ".venv/bin/pytest -qq --collect-only tests/mount >/dev/null",  # compiles the tests
@@ -91,6 +96,7 @@ def _root(directory):
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
         root = Path(scratch, "root")
         _run("cp", "-a", _debian(), root)
+        conda_python.install(root, PYTHON)
         shutil.copytree(_wheels(), root / "wheels")
         for program in Path(__file__).with_name("files").iterdir():
             shutil.copy(program, root / "usr/local/bin")
@@ -116,10 +122,19 @@ def _debian():
 
 def _wheels():
     lock = ROOT / "requirements.lock"
-    wanted = [".[s3,dashboard]", "hatchling", "editables", "pip", "setuptools", "wheel"]
-    command = ["python", "-m", "pip", "download", "-q", "-c", lock.name, *wanted]
-    command += ["--python-version=3.11", "--only-binary=:all:", "--dest"]
+    command = _download(".[s3,dashboard]", "-c", lock.name, python=conda_python.VERSION)
     return _cached("wheels", command, lock.read_text())
+
+
+def _wheels_of_releases():
+    release = f"dfs[s3,dashboard] @ git+{ROOT.as_uri()}@{RELEASE_0_6}"
+    return _cached("release-wheels", _download(release, python="3.11"), "")
+
+
+def _download(*arguments, python):
+    tools = ["hatchling", "editables", "pip", "setuptools", "wheel"]
+    options = [f"--python-version={python}", "--only-binary=:all:", "--dest"]
+    return ["python", "-m", "pip", "download", "-q", *arguments, *tools, *options]
 
 
 def _test_wheels():

@@ -166,4 +166,4 @@ def test_mounts_keep_the_memory_budget_and_survive_oom_kills(guest, server):
     guest.run("systemctl stop dfs-dashboard dfs-s3 dfs-backup.timer")  # they cost CPU time
     server.follow(manual.START_MOUNT_SERVICE)
     steps = Path(__file__).with_name("memory_steps.py").relative_to(image.ROOT)
-    guest.run(f"python3 -u /opt/dfs/{steps}")
+    guest.run(f"{image.PYTHON} -u /opt/dfs/{steps}")

@@ -17,11 +17,12 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from support.hosts import conda_python
 from support.hosts.dockerengine import Engine
 
 REPO = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("DFS_LAB_CACHE") or Path.home() / ".cache/dfs-lab")
-PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 OCI = "application/vnd.oci.image"
 
 
@@ -98,7 +99,8 @@ def save_dfs(name, file):
 def _built(name, tree):
     """An engine that has built the image. Its directory keeps the build cache between runs."""
     assert not Engine.missing(), f"building the image needs {Engine.missing()}"
-    debian = Path(_debian())
+    needs_python = "ARG BASE=python:" in (tree / "deploy/docker/Dockerfile").read_text()
+    debian = Path(_debian_with_python() if needs_python else _debian())
     base = f"local-debian:{debian.name[:12]}"
     with _locked(CACHE / "docker.lock"), contextlib.closing(Engine(CACHE / "docker")) as engine:
         engine.base.mkdir(exist_ok=True)
@@ -197,6 +199,17 @@ def _debian():
             Path(f"{root}{path}").write_text(text)
 
     return _layer(([file.read_text() for file in sources], settings, files), fill)
+
+
+def _debian_with_python():
+    """A substitute for the slim Python image, which is the base since release 0.7."""
+    debian = _debian()
+
+    def fill(root):
+        _run("tar", "-xf", debian, "--numeric-owner", "-C", root)
+        conda_python.install(root, "python3")
+
+    return _layer((debian, conda_python.VERSION), fill)
 
 
 def _pip_settings():

@@ -100,7 +100,7 @@ class DockerHost:
 
 @pytest.fixture(scope="module")
 def image(tmp_path_factory):
-    require("dockerd", "docker", "docker-compose", "mmdebstrap")
+    require("dockerd", "docker", "docker-compose", "mmdebstrap", "micromamba")
     file = tmp_path_factory.mktemp("image") / "image.tar"
     images.save_dfs(IMAGE, file)
     yield file
