@@ -21,6 +21,8 @@ from dfs.base.clock import SystemClock
 from dfs.env import Priority
 from dfs.rpc.endpoint import RpcEndpoint
 
+FORK = multiprocessing.get_context("fork")
+
 SECONDS = 1.5
 CHUNK = 4 << 20
 
@@ -115,7 +117,7 @@ def main():
             encrypt(folder)
         address = f"unix://{folder}/s" if "--unix" in sys.argv else "tcp://127.0.0.1:0"
         here, there = multiprocessing.Pipe()
-        process = multiprocessing.Process(target=server, args=(address, there))
+        process = FORK.Process(target=server, args=(address, there))
         process.start()
         try:
             trio.run(client, here.recv(), process.pid)

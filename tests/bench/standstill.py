@@ -11,6 +11,8 @@ import time
 from bisect import bisect_right
 from itertools import accumulate
 
+FORK = multiprocessing.get_context("fork")
+
 NAP = 0.001  # seconds
 LATE = 0.001
 
@@ -30,9 +32,9 @@ class Sentinels:
     """One sentinel per CPU, running until a time on the monotonic clock."""
 
     def __init__(self, until):
-        self._found = multiprocessing.Queue()
+        self._found = FORK.Queue()
         self._processes = [
-            multiprocessing.Process(target=_watch, args=(processor, until, self._found))
+            FORK.Process(target=_watch, args=(processor, until, self._found))
             for processor in os.sched_getaffinity(0)
         ]
         for process in self._processes:

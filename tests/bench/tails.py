@@ -17,6 +17,8 @@ import sys
 import time
 from pathlib import Path
 
+FORK = multiprocessing.get_context("fork")
+
 HERE = Path(__file__).resolve()
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent)]
 
@@ -44,9 +46,9 @@ def write(path, until, found):
 
 def measure(where, name, writers, seconds, halfway=lambda: None):
     """Run a number of writers, and print their latencies."""
-    found, until = multiprocessing.Queue(), time.monotonic() + seconds
+    found, until = FORK.Queue(), time.monotonic() + seconds
     programs = [
-        multiprocessing.Process(target=write, args=(where / f"{name} {i}", until, found))
+        FORK.Process(target=write, args=(where / f"{name} {i}", until, found))
         for i in range(writers)
     ]
     sentinels = Sentinels(until)

@@ -19,6 +19,8 @@ from dfs.fuse import transport
 from tests.mount.differential import EXCHANGE, NOREPLACE, content, create, errno_of, put, renameat2
 from tests.support.waiting import wait_until
 
+FORK = multiprocessing.get_context("fork")
+
 pytestmark = pytest.mark.mount
 ALICE = 4001
 ROUNDS = 40
@@ -51,8 +53,7 @@ def race(pair, *attempts, uids=(0, 0)):
 
     Returns a count for each pair of outcomes. An outcome is a return value or the name of an errno.
     """
-    fork = multiprocessing.get_context("fork")
-    barrier, outcomes = fork.Barrier(2, timeout=30), fork.SimpleQueue()
+    barrier, outcomes = FORK.Barrier(2, timeout=30), FORK.SimpleQueue()
 
     def run(which):
         if uids[which]:
@@ -68,7 +69,7 @@ def race(pair, *attempts, uids=(0, 0)):
                 results.append(errno.errorcode[e.errno])
         outcomes.put((which, results))
 
-    processes = [fork.Process(target=run, args=(which,)) for which in range(2)]
+    processes = [FORK.Process(target=run, args=(which,)) for which in range(2)]
     for process in processes:
         process.start()
     for process in processes:
@@ -455,13 +456,12 @@ def test_appends_from_both_mounts_lose_nothing(pair):
     create(one / "log")
     until((two / "log").exists)
     count = 150
-    fork = multiprocessing.get_context("fork")
     writers = [
-        fork.Process(target=append_lines, args=(pair[who % 2] / "log", who, count))
+        FORK.Process(target=append_lines, args=(pair[who % 2] / "log", who, count))
         for who in range(4)
     ]
-    stop = fork.Event()
-    openers = [fork.Process(target=reopen, args=(side / "log", stop)) for side in pair]
+    stop = FORK.Event()
+    openers = [FORK.Process(target=reopen, args=(side / "log", stop)) for side in pair]
     for process in (*openers, *writers):
         process.start()
     for writer in writers:
@@ -482,7 +482,7 @@ def test_appends_from_both_mounts_lose_nothing(pair):
 def test_a_reader_misses_no_synced_line_during_concurrent_appends(pair):
     one, two = pair
     kernel = tuple(map(int, os.uname().release.split(".")[:2]))
-    stop = multiprocessing.Event()
+    stop = FORK.Event()
 
     def append(path):
         with open(path, "ab", buffering=0) as log:
@@ -504,7 +504,7 @@ def test_a_reader_misses_no_synced_line_during_concurrent_appends(pair):
 
     create(one / "log", b"")
     until((two / "log").exists)
-    writers = [multiprocessing.Process(target=append, args=(one / "log",)) for _ in range(2)]
+    writers = [FORK.Process(target=append, args=(one / "log",)) for _ in range(2)]
     for writer in writers:
         writer.start()
     try:
