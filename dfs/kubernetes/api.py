@@ -227,6 +227,8 @@ class ApiServerClient:
     ) -> Iterator[HTTPResponse]:
         # Kubelet rotates both files, so they are read for every request.
         tls = ssl.create_default_context(cafile=self._account / "ca.crt")
+        # The certificates of old clusters lack extensions, which kubectl does not require either.
+        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         headers = {
             "Authorization": f"Bearer {(self._account / 'token').read_text().strip()}",
             "Content-Type": f"application/{'merge-patch+' if method == 'PATCH' else ''}json",

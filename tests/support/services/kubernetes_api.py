@@ -148,12 +148,15 @@ class ApiHandler(BaseHTTPRequestHandler):
 def serving(api, account):
     """Serve `api` and yield the port. The folder `account` gets the files of a service account."""
     require("openssl")
-    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=api"
-    command += " -addext subjectAltName=IP:127.0.0.1 -keyout key -out ca.crt"
-    subprocess.run(command.split(), cwd=account, check=True, capture_output=True)
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    # As in old clusters, the authority has no key usage, which strict verification would require.
+    authority = f"{command} -subj /CN=authority -keyout ca.key -out ca.crt"
+    command += " -subj /CN=api -addext subjectAltName=IP:127.0.0.1 -CA ca.crt -CAkey ca.key"
+    for each in (authority, f"{command} -keyout key -out api.crt"):
+        subprocess.run(each.split(), cwd=account, check=True, capture_output=True)
     (account / "token").write_text(TOKEN)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(account / "ca.crt", account / "key")
+    tls.load_cert_chain(account / "api.crt", account / "key")
     with ThreadingHTTPServer(("127.0.0.1", 0), ApiHandler) as server:
         server.api, server.socket = api, tls.wrap_socket(server.socket, server_side=True)
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
