@@ -12,6 +12,7 @@ from dfs.cluster.formats import NEWEST, PAGED, PLAIN, require_known
 from dfs.daemon.datadir import MARKER, lock_out_older_releases
 from dfs.disk.real import RealDisk
 from dfs.env import Answer, Disk, RequestContext
+from dfs.system.vfs import pathcheck
 from dfs.wire.methods import reg_rpc
 
 
@@ -22,7 +23,9 @@ class ChunkFormatLock:
         self._disk = disk
         # A daemon has just read the marker. A program that embeds a node needs none, and no daemon
         # of any release accepts its directory. A marker that vanishes later is an error.
-        self._has_marker = isinstance(disk, RealDisk) and Path(disk.path(), MARKER).exists()
+        self._has_marker = isinstance(disk, RealDisk) and pathcheck.exists(
+            Path(disk.path(), MARKER)
+        )
         self._in_use = PLAIN  # as far as this process has heard
         self._marking = trio.Lock()
 

@@ -19,6 +19,7 @@ from dfs.mounts.fence_note import FenceNote
 from dfs.mounts.mount_users import describe_process, pids
 from dfs.mountservice.targets.dead_mounts import uses_dead_mount
 from dfs.system.systemd import notify, status
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
@@ -31,7 +32,7 @@ _in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True)
 
 def _add_device(file: Path, device: str) -> set[str]:
     """Add a mount's device number to a file, and return those of its predecessors."""
-    earlier = {*file.read_text().split()} - {device} if file.exists() else set()
+    earlier = {*file.read_text().split()} - {device} if pathcheck.exists(file) else set()
     replace_file(file, " ".join([*earlier, device]).encode(), secret=True)
     return earlier
 

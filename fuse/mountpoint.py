@@ -24,6 +24,7 @@ from dfs.errors import ConfigError
 from dfs.fuse.kernel.mounting import unmount
 from dfs.mounts.serving import fence_at, fenced_processes
 from dfs.mountservice import mountcalls
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.fuse_support import mount_obstacle
 from dfs.system.vfs.mountinfo import mounts_at
 
@@ -46,8 +47,12 @@ def check_mountpoint(mountpoint: str) -> None:
     if fence_at(path):
         return
     try:
-        if not path.is_dir():
-            what = "is not a directory" if path.exists() else "does not exist; create it first"
+        if not pathcheck.is_dir(path):
+            what = (
+                "is not a directory"
+                if pathcheck.exists(path)
+                else "does not exist; create it first"
+            )
             raise ConfigError(f"mount point {path} {what}")
         _check_free(mountpoint)
         if any(path.iterdir()):

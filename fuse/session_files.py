@@ -19,6 +19,7 @@ from urllib.parse import quote
 
 from dfs.base.clock import SystemClock
 from dfs.client.session.recovery import LastCommit, SessionRecovery
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +49,10 @@ class SessionFiles(SessionRecovery):
         self._dead: list[tuple[Path, int]] = []  # files and the descriptors that lock them
         directory.mkdir(parents=True, exist_ok=True)
         stem = quote(volume, safe="")
-        found = [self._lock_if_dead(path) for path in sorted(directory.glob(f"{stem}@*.session"))]
+        found = [
+            self._lock_if_dead(path)
+            for path in sorted(pathcheck.matching(directory, f"{stem}@*.session"))
+        ]
         self.predecessors = tuple(
             nonce for nonces in found for nonce in nonces[-NONCES_PER_PROCESS:]
         )[-MAX_PREDECESSORS:]

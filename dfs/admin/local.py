@@ -59,6 +59,7 @@ from dfs.system.logs import LOG_VARIABLE
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout, lock_holders, with_descendants
 from dfs.system.systemd import VARIABLES as NOT_PASSED  # they address our own supervisor
 from dfs.system.usertext import split_pem
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts
 
 log = logging.getLogger(__name__)
@@ -184,12 +185,12 @@ class ClusterDir:
         *,
         secure: bool,
     ) -> None:
-        if self.file.exists() or (self.path / "map").exists():
+        if pathcheck.exists(self.file) or pathcheck.exists(self.path / "map"):
             raise ConfigError(
                 f"there is a cluster in {self.path} already: choose another --dir, "
                 "or remove it when its data is not needed any more"
             )
-        taken = sorted(name for name in names if (self.path / name).exists())
+        taken = sorted(name for name in names if pathcheck.exists(self.path / name))
         if taken:
             raise ConfigError(f"{self.path / taken[0]} exists already: refusing to use it")
         check_distinct([canonical(self.run), *map(canonical, disks.values())])
@@ -208,7 +209,7 @@ class ClusterDir:
 
     def has_map(self) -> bool:
         """Whether the cluster's map is here."""
-        return (self.path / "map").exists()
+        return pathcheck.exists(self.path / "map")
 
     def has_any_map(self) -> bool:
         """Whether the cluster's map is here, or in the directory of a node."""
@@ -287,7 +288,9 @@ class ClusterDir:
 
         Raises `OSError`, or `ConfigError` if the credential file is damaged or another cluster's.
         """
-        content = inputs.read_file(self.file, inputs.CLUSTER_FILE) if self.file.exists() else b""
+        content = (
+            inputs.read_file(self.file, inputs.CLUSTER_FILE) if pathcheck.exists(self.file) else b""
+        )
         # Other files are not decoded, so that a damaged one can be replaced. UTF-16 has zero bytes.
         if b"-----BEGIN" not in content.replace(b"\0", b""):
             return b""
@@ -378,7 +381,7 @@ class ClusterDir:
         Otherwise that user could not access the new data, logs and processes.
         """
         places = [self.path / n.name / DIRECTORIES[r] for n in cluster.nodes for r in self.roles(n)]
-        locks = [lock.stat() for place in places if (lock := place / "LOCK").exists()]
+        locks = [lock.stat() for place in places if pathcheck.exists(lock := place / "LOCK")]
         owners = {(lock.st_uid, lock.st_gid) for lock in locks}
         if os.geteuid() != 0 or len(owners) != 1 or (0, 0) in owners:
             return
@@ -399,13 +402,13 @@ class ClusterDir:
             return None
         options = ["--map", str(self.path / node.name / "map"), "--metrics", "0"]
         config = self.path / CONFIG
-        if config.exists() and VARIABLE not in os.environ:
+        if pathcheck.exists(config) and VARIABLE not in os.environ:
             options += ["--config", str(config)]
         return spawn(process, options)
 
     def roles(self, node: ClusterNode) -> list[str]:
         """Roles of a node whose data directories are here."""
-        data = self.path / node.name  # `Path.exists` would raise for a disk that has failed
+        data = self.path / node.name  # `pathcheck.exists` would raise for a disk that has failed
         return [role for role in ROLES if os.path.lexists(data / DIRECTORIES[role] / MARKER)]
 
 
@@ -415,7 +418,9 @@ def _directories(place: Path, without: Container[str]) -> list[Path]:
     with contextlib.suppress(OSError), os.scandir(place) as entries:  # then nothing of it is ours
         for entry in entries:
             path = canonical(Path(entry)) if entry.is_symlink() else Path(entry)
-            if str(path) not in without and (entry.is_dir(follow_symlinks=False) or path.is_dir()):
+            if str(path) not in without and (
+                entry.is_dir(follow_symlinks=False) or pathcheck.is_dir(path)
+            ):
                 found.append(path)
     return sorted(found)
 
@@ -562,7 +567,7 @@ def format_node(directory: Path, cluster: ClusterMap, node: ClusterNode) -> list
     for role in ROLES:
         if node.address(role):
             made += format_data(directory / DIRECTORIES[role], cluster, node, role, own_map=False)
-    if not (directory / "map").exists():
+    if not pathcheck.exists(directory / "map"):
         replace_file(directory / "map", cluster.encode())
     return made
 

@@ -16,6 +16,7 @@ from dfs.admin.mounting.mount_points import fstab_mount_points, try_to_protect
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError
 from dfs.system.configfile import FILE as CONFIG
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +57,7 @@ def check() -> None:
 
 def check_writable(path: Path) -> None:
     """Raise `ConfigError` unless this user can write to the directory, or create it."""
-    there = next(around for around in (path, *path.parents) if around.exists())
+    there = next(around for around in (path, *path.parents) if pathcheck.exists(around))
     if not os.access(there, os.W_OK):
         raise ConfigError(
             f"{there} cannot be written: run the command as root, or choose a directory with --dir"
@@ -82,7 +83,7 @@ async def prepare(*, renew: bool = False) -> None:
         UNITS / name: template(name).replace(str(PROGRAMS), str(ours)).encode()
         for name in sorted(file.name for file in TEMPLATES.glob("dfs-*"))
     } | {UNITS / f"{name}.service.d/dfs.conf": VPN_ORDER for name in VPNS}
-    stale = [u for u in units if not u.exists() or (renew and u.read_bytes() != units[u])]
+    stale = [u for u in units if not pathcheck.exists(u) or (renew and u.read_bytes() != units[u])]
     if stale:
         await _check_program()
         make_directory(UNITS)
@@ -106,10 +107,10 @@ def _protect_mount_points() -> None:
 
 def _make_places() -> None:
     make_directory(ETC)
-    if not DATA.exists():
+    if not pathcheck.exists(DATA):
         make_directory(DATA)
         shutil.chown(DATA, USER, USER)
-    if not (ETC / CONFIG).exists():
+    if not pathcheck.exists(ETC / CONFIG):
         replace_file(ETC / CONFIG, template(CONFIG).encode())
         (ETC / CONFIG).chmod(0o644)
 
@@ -117,7 +118,7 @@ def _make_places() -> None:
 def _link_helpers(ours: Path, *, renew: bool) -> None:
     for name in ("mount.dfs", "umount.fuse.dfs", "umount.fuseblk.dfs"):
         link = HELPERS / name
-        if (ours / name).exists() and (renew or not link.exists()):
+        if pathcheck.exists(ours / name) and (renew or not pathcheck.exists(link)):
             link.unlink(missing_ok=True)
             link.symlink_to(ours / name)
 
@@ -147,7 +148,7 @@ def chown_node_directory(node: str) -> None:
 
 def make_directory(directory: Path) -> None:
     """Create a directory that the daemons can read, regardless of root's umask."""
-    if not directory.exists():
+    if not pathcheck.exists(directory):
         directory.mkdir(parents=True)
         directory.chmod(0o755)
 

@@ -33,6 +33,7 @@ from dfs.system.shutdown_phase import (
     publish_phase,
     systemctl,
 )
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import BLOCK_KIND, KIND, mounts
 
 log = logging.getLogger(__name__)
@@ -149,7 +150,7 @@ def _adopt(processes: list[int]) -> None:
 def _move(processes: list[int], group: str) -> None:
     """Move processes into a control group. The group "" is the root, outside all units."""
     files = [Path(f"{root}{group}/cgroup.procs") for root in HIERARCHIES]
-    for file in filter(Path.exists, files):
+    for file in filter(pathcheck.exists, files):
         for pid in processes:
             try:
                 file.write_text(str(pid))

@@ -20,6 +20,7 @@ from dfs.cluster.map import FIRST_OPERATOR, ClusterMap
 from dfs.errors import ConfigError, Forbidden
 from dfs.system import inputs, linux
 from dfs.system.usertext import read_pem, variable
+from dfs.system.vfs import pathcheck
 from dfs.wire.arguments import CallerRole
 
 log = logging.getLogger(__name__)
@@ -125,7 +126,7 @@ class Credential:
         self.stamp = _stamp(path)  # changes when the file is replaced
         # While credentials are rolled out (`dfs.daemon.credential_rollout`), plain connections are
         # accepted, and are made to peers that do not use TLS yet.
-        self.lenient = (path.parent / LENIENT).exists()
+        self.lenient = pathcheck.exists(path.parent / LENIENT)
         try:
             blocks = _CERTIFICATE.findall(read_pem(path).decode())
         except OSError as e:

@@ -3,6 +3,7 @@
 import errno
 import logging
 
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.loop import LoopDevice
 
 log = logging.getLogger(__name__)
@@ -19,7 +20,7 @@ def shorten_queue(device: LoopDevice) -> None:
     for name, value in QUEUE_SETTINGS.items():
         setting = device.sysfs / "queue" / name
         try:
-            if setting.exists() and int(setting.read_text()) > value:
+            if pathcheck.exists(setting) and int(setting.read_text()) > value:
                 setting.write_text(str(value))
         except OSError as e:
             if e.errno != errno.EINVAL:  # The kernel has no such throttle for this device.

@@ -20,7 +20,7 @@ from dfs.block.stack import BlockStack, is_raw, stack_over
 from dfs.block.upper import opened_upper
 from dfs.errors import Busy, DfsError, NotFound
 from dfs.system import linux
-from dfs.system.vfs import loop
+from dfs.system.vfs import loop, pathcheck
 from dfs.volume.block import EXT4, MAX_SIZE, XFS, image_size
 
 log = logging.getLogger(__name__)
@@ -139,7 +139,7 @@ def grow_before_mounting(image: Path, fs_type: str) -> None:
         return
     copy = image.with_name(GROWING_IMAGE)
     try:
-        if not image.exists():
+        if not pathcheck.exists(image):
             return
         copy.unlink(missing_ok=True)
         if not linux.has_capability(_CAP_SYS_RESOURCE):

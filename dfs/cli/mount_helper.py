@@ -33,6 +33,7 @@ from dfs.system.shutdown_phase import (
     is_shutting_down,
     systemctl,
 )
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import canonical, mounts_at
 
 DONE, USAGE, INTERRUPTED, FAILED = 0, 1, 8, 32  # of mount(8)
@@ -82,7 +83,7 @@ def _mount(argv: list[str]) -> int:
     if not any(a.startswith("--cluster=") for a in arguments) and "DFS_CLUSTER" not in os.environ:
         arguments.append(f"--cluster={CLUSTER}")
     command = ["mount", *arguments, "--", spec, where]
-    if _is_run_by_systemd() and DAEMONS.exists():
+    if _is_run_by_systemd() and pathcheck.exists(DAEMONS):
         try:  # This waits for the daemons that are starting, and starts none.
             systemctl("start", DAEMONS.name, timeout=DAEMONS_TIMEOUT)
         except subprocess.TimeoutExpired:  # Other nodes may be able to serve the volume.

@@ -23,6 +23,7 @@ from dfs.csi.refusal import Refused
 from dfs.errors import InUse, Unreachable
 from dfs.mountservice import mountcalls
 from dfs.system import linux
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import KIND, MountEntry, canonical, mounts, mounts_at
 
 MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
@@ -175,7 +176,7 @@ def unbind(target: str, volume: str) -> None:
             return
         _unmount(where)
     with contextlib.suppress(FileNotFoundError):
-        if where.is_file() and not where.stat().st_size:
+        if pathcheck.is_file(where) and not where.stat().st_size:
             where.unlink()
         else:
             where.rmdir()

@@ -46,6 +46,7 @@ from dfs.mountservice.client import MountRequest, MountService, MountStatus
 from dfs.mountservice.mount import describe_fence
 from dfs.system import inputs
 from dfs.system.usertext import read_text
+from dfs.system.vfs import pathcheck
 from dfs.volume.block import fs_type_of
 
 log = logging.getLogger(__name__)
@@ -134,7 +135,7 @@ class NodeService:
         if zone_file is None:
             return await self._own_zone()
         try:
-            if not await trio.Path(zone_file).exists():
+            if not await trio.to_thread.run_sync(pathcheck.exists, zone_file):
                 zone = await self._own_zone()
                 await trio.to_thread.run_sync(replace_file, zone_file, f"{zone}\n".encode())
             return (await trio.to_thread.run_sync(read_text, zone_file, inputs.SETTING)).strip()

@@ -15,6 +15,7 @@ from dfs.disk.real import RealDisk
 from dfs.env import Disk
 from dfs.errors import ConfigError, DfsError, WrongVersion
 from dfs.system import inputs
+from dfs.system.vfs import pathcheck
 
 MARKER = "MARKER"
 RECOVERED_MAP = "recovered-map"  # left by `dfs cluster recover`, until the daemon has adopted it
@@ -102,7 +103,7 @@ def format_directory(directory: Path, marker: DirectoryMarker, first_map: bytes 
     The marker is written last, so an interrupted format can be repeated. Raises `ConfigError` if
     the directory belongs to another node, or has files but no marker.
     """
-    if (directory / MARKER).exists():
+    if pathcheck.exists(directory / MARKER):
         found = read_marker(directory, marker.role)
         if found != marker:
             raise ConfigError(

@@ -79,6 +79,7 @@ from dfs.system.scheduling.beat import round_to_beat
 from dfs.system.scheduling.poller import current_poller
 from dfs.system.systemd import ALIVE, READY, SOCKET, notify, status, watchdog
 from dfs.system.usertext import trim_environment
+from dfs.system.vfs import pathcheck
 from dfs.wire.methods import node_rpc
 
 log = logging.getLogger("dfs.daemon")  # scripts wait for "dfs.daemon: serving"
@@ -159,7 +160,7 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
     marker = read_marker(args.data, role)
     # The directory of a disk is a link, and messages should name the mount point.
     disk = ReservingDisk(
-        args.data.resolve() if args.data.is_symlink() else args.data, RESERVES[role]
+        args.data.resolve() if pathcheck.is_symlink(args.data) else args.data, RESERVES[role]
     )
     disk.lock()
     try:
@@ -295,7 +296,7 @@ class _Daemon:
             await trio.sleep(round_to_beat(1))
             if _signature(credential, lenient) != before:
                 raise RestartRequired("the credential has changed: restarting to use it")
-            if recovered_map.exists():
+            if pathcheck.exists(recovered_map):
                 raise RestartRequired("a forced recovery was ordered: restarting to carry it out")
 
     def _check_address(self, cluster: ClusterMap) -> None:
@@ -437,7 +438,7 @@ def load_map(disk: RealDisk, seed: Path | None, marker: DirectoryMarker) -> Clus
     data = Path(disk.path())
     own = data / "map"
     places = (own, seed, data / RECOVERED_MAP)
-    paths = [path for path in places if path is not None and path.exists()]
+    paths = [path for path in places if path is not None and pathcheck.exists(path)]
     found = [read_map(path) for path in paths]
     if not found:
         raise ConfigError(f"no cluster map: neither {own} nor {seed or 'a file given by --map'}")
@@ -464,7 +465,7 @@ def load_map(disk: RealDisk, seed: Path | None, marker: DirectoryMarker) -> Clus
         )
     if not node.address(marker.role):
         raise ConfigError(f"node {node.name} has no role {marker.role} in the map")
-    if not own.exists() or own.read_bytes() != newest.encode():
+    if not pathcheck.exists(own) or own.read_bytes() != newest.encode():
         disk.write_atomic("map", newest.encode())
     if disk.exists(RECOVERED_MAP):
         disk.unlink(FORK)  # the operator has chosen this side
@@ -504,7 +505,9 @@ def find_credential(data: Path) -> Credential | None:
 
 def _signature(credential: Path, lenient: Path) -> tuple[int, bool]:
     """The credential's mtime (0 if it is absent), and whether plain connections are accepted."""
-    return credential.stat().st_mtime_ns if credential.exists() else 0, lenient.exists()
+    return credential.stat().st_mtime_ns if pathcheck.exists(credential) else 0, pathcheck.exists(
+        lenient
+    )
 
 
 def check_address(address: str, *, insecure: bool) -> None:

@@ -11,6 +11,7 @@ from dfs.errors import ConfigError
 from dfs.system import inputs
 from dfs.system.network.listen_options import AUTHORITY, listen_address, load_tls
 from dfs.system.usertext import read_text, trim
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -113,7 +114,7 @@ class TokenFile:
     def token(self) -> str:
         """Return the last token that the file has had, or "" while it is damaged."""
         try:
-            if self._path.is_file():  # A pipe can be read only once.
+            if pathcheck.is_file(self._path):  # A pipe can be read only once.
                 self._token = _read_token(self._path)
         except (ConfigError, OSError) as e:
             if self._token:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 from dfs.diagnostics.local_files import LocalFiles
+from dfs.system.vfs import pathcheck
 
 MASK = "[redacted]"
 SHORTEST = 6  # characters; masking shorter values would garble ordinary words and numbers
@@ -59,6 +60,6 @@ def local_secrets(files: LocalFiles) -> Iterator[str]:
     for path in files.key_files():
         yield str(path)  # it may be the key itself, given by mistake
         with contextlib.suppress(OSError):  # it is missing, or belongs to another user
-            if path.is_file():
+            if pathcheck.is_file(path):
                 with path.open(encoding="utf-8-sig", errors="replace") as file:
                     yield from file.read(LARGEST_KEY).splitlines()

@@ -21,6 +21,7 @@ from dfs.client.volume import Volume
 from dfs.fsspec.copies import RaisingObserver
 from dfs.system.scheduling.trio_thread import RelayedCalls
 from dfs.system.umask import current_umask
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import mounts_at
 
 DESCRIPTORS = ("/dev/std", "/dev/fd/", "/proc/")  # paths of files that a process has open
@@ -47,7 +48,7 @@ def is_replaceable(path: Path) -> bool:
     real = Path(os.path.realpath(path))
     if not os.access(real.parent, os.W_OK, effective_ids=True):
         return False
-    if not path.exists():
+    if not pathcheck.exists(path):
         return True
     status = path.stat()
     owner = Caller(status.st_uid, status.st_gid)

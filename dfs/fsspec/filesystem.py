@@ -62,6 +62,7 @@ from dfs.fsspec.permissions import (
 from dfs.fsspec.pool import VolumeChoice, VolumeLoan, pool_thread
 from dfs.system.contexts import ClusterChoice, find_cluster
 from dfs.system.scheduling.trio_thread import RelayedCalls
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -617,7 +618,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                 return
             is_dir = original["type"] == "directory"
             source = self._call(permissions_of, rpath) if original["name"] else None
-            present = local_permissions(local) if is_dir and local.is_dir() else None
+            present = local_permissions(local) if is_dir and pathcheck.is_dir(local) else None
             content = gates.content(original["name"], str(local), source, present, is_dir=is_dir)
             if original["type"] == "file" and is_replaceable(local):
                 progress = RelayedProgress(callback)
@@ -638,7 +639,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         """Upload a file. A new one is readable by no more users than the original."""
         gates = gates or TreeGates()
         target = self._strip_protocol(rpath)
-        is_dir = Path(lpath).is_dir()
+        is_dir = pathcheck.is_dir(Path(lpath))
         present = self._call(permissions_of, rpath) if is_dir and self.exists(rpath) else None
         source = local_permissions(lpath)
         content = gates.content(os.fspath(lpath), target, source, present, is_dir=is_dir)

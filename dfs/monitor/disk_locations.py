@@ -14,6 +14,7 @@ from dfs.client.kv import KV
 from dfs.daemon.datadir import DIRECTORIES, PROGRAMS
 from dfs.errors import DfsError
 from dfs.monitor.observation import ClusterObservation
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -74,9 +75,9 @@ class DiskLocations:
             return ""
         link = self._base.absolute() / name / DIRECTORIES[role]
         try:
-            if link.is_symlink():
+            if pathcheck.is_symlink(link):
                 return str(link.parent / link.readlink())
-            return str(link) if link.parent.exists() else ""
+            return str(link) if pathcheck.exists(link.parent) else ""
         except OSError as e:
             log.debug("cannot examine %s: %s", link, e)
             return ""

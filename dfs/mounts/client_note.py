@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError
 from dfs.mounts.eviction_note import NOTE_VARIABLE
+from dfs.system.vfs import pathcheck
 from dfs.volume.grants.evictions import self_eviction
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ def continue_noted_client(recovery: "SessionRecovery") -> None:
     Raises `Fenced` if the programs of that client must not continue, and `ConfigError`.
     """
     path = _path()
-    if path is None or not path.exists():
+    if path is None or not pathcheck.exists(path):
         return
     try:
         note = path.read_text(encoding="utf-8")
@@ -83,7 +84,7 @@ def keep_client_note(session: "Session", *, read_only: bool) -> None:
     if path is None:
         return
     try:
-        if not path.exists():
+        if not pathcheck.exists(path):
             note = f"{_State.FREE}{session.admitted_at} {session.name}"
             replace_file(path, note.encode(), secret=True)
         if path.read_text(encoding="utf-8").partition(" ")[2] != session.name:

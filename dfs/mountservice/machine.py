@@ -65,6 +65,7 @@ from dfs.mountservice.targets.stack_builder import look_up
 from dfs.mountservice.targets.stacks import BlockTarget, release_retired_stacks
 from dfs.system.forks import is_descendant
 from dfs.system.usertext import split_pem, with_cluster
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.kernel_locks import write_lock_holders
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts, mounts_at
 from dfs.system.vfs.mountinfo import MountEntry as MountedThere
@@ -120,12 +121,12 @@ class LocalMountBackend:
 
     def _survey(self) -> None:
         release_retired_stacks(self._files)
-        have_mounts = any(self._files.directory.glob(f"*{DEVICE}"))
+        have_mounts = any(pathcheck.matching(self._files.directory, f"*{DEVICE}"))
         if have_mounts or self._containers.has_record:
             self._containers.survey()
 
     def _block(self, target: str) -> BlockTarget | None:
-        is_block = self._files.path(target, STACKS).exists()
+        is_block = pathcheck.exists(self._files.path(target, STACKS))
         return BlockTarget(self._files, target) if is_block else None
 
     def _served_path(self, target: str) -> str:
@@ -164,7 +165,7 @@ class LocalMountBackend:
     ) -> T:
         """Call a function that starts a mount process, within the limits on concurrent starts."""
         run = partial(start, target, mount, timeout)
-        if not self._files.path(target, KEY).exists():
+        if not pathcheck.exists(self._files.path(target, KEY)):
             return await self._run(run)
         with trio.move_on_after(timeout) as waiting:
             await self._encrypted_starts.acquire()
@@ -363,7 +364,11 @@ class LocalMountBackend:
                 dead.forget_if_old()
             return users
 
-        return await self._run(run) if self._files.path(target, dead_mounts.SUFFIX).exists() else []
+        return (
+            await self._run(run)
+            if pathcheck.exists(self._files.path(target, dead_mounts.SUFFIX))
+            else []
+        )
 
     async def end_unused_fenced(self, target: str) -> None:
         """End the target's fenced mounts that no container has, and forget the replaced ones."""
@@ -418,7 +423,7 @@ class LocalMountBackend:
     def access_file(self, target: str, mount: MountRequest) -> Path:
         """Return the cluster file, or the mount's own credential, with which a mount connects."""
         own = self._files.path(target)
-        return own if own.exists() else self.cluster_file(mount.cluster)
+        return own if pathcheck.exists(own) else self.cluster_file(mount.cluster)
 
     def metrics_socket(self, target: str) -> Path:
         """Return the socket of a target's mount process, which is the same in every container."""
@@ -434,7 +439,7 @@ class LocalMountBackend:
         from dfs.client import encryption  # most mounts need none of the client
 
         key = self._files.path(target, KEY)
-        return {encryption.FILE: str(key), encryption.COMMAND: ""} if key.exists() else {}
+        return {encryption.FILE: str(key), encryption.COMMAND: ""} if pathcheck.exists(key) else {}
 
     def cluster_file(self, chosen: str | None) -> Path:
         """Return the `chosen` cluster file, or else the service's; raises `ConfigError`."""
@@ -565,7 +570,9 @@ class LocalMountBackend:
             if not cluster:  # the credential lacks the cluster's addresses
                 text = with_cluster(pem, self.cluster_file(mount.cluster))
             file = self._files.path(target)
-            if not file.exists() or file.read_bytes() != text:  # A new file causes a reconnect.
+            if (
+                not pathcheck.exists(file) or file.read_bytes() != text
+            ):  # A new file causes a reconnect.
                 replace_file(file, text, secret=True)
         except OSError as e:
             raise ConfigError(f"the secrets of a mount cannot be saved: {e}") from e
@@ -574,7 +581,9 @@ class LocalMountBackend:
         """Return a request with the credential and key that `keep_secret` stored for a target."""
         files = (self._files.path(target, kind) for kind in (CREDENTIAL, KEY))
         try:
-            credential, key = (file.read_bytes() if file.exists() else None for file in files)
+            credential, key = (
+                file.read_bytes() if pathcheck.exists(file) else None for file in files
+            )
         except OSError as e:
             raise ConfigError(f"the secrets of a mount cannot be read: {e}") from e
         return replace(mount, credential=credential, key=key)

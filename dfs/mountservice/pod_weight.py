@@ -12,6 +12,7 @@ import re
 from pathlib import Path
 
 from dfs.system.cgroup import locate_on_host
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +33,7 @@ def _raise_weight_if_present(setting: Path) -> None:
     try:
         _raise_weight(setting)
     except OSError:
-        if setting.exists():  # Otherwise the pod has ended, or has another QoS class.
+        if pathcheck.exists(setting):  # Otherwise the pod has ended, or has another QoS class.
             raise
 
 
@@ -88,6 +89,6 @@ class PodCpuWeight:
         names = f"pod{self._uid}", f"-pod{self._uid.replace('-', '_')}.slice"
         for directory in locate_on_host("cpu", self._proc):
             for setting in map(directory.joinpath, ONE_CPU):
-                if directory.name.endswith(names) and setting.exists():
+                if directory.name.endswith(names) and pathcheck.exists(setting):
                     return setting
         raise FileNotFoundError(f"no CPU cgroup of this process belongs to pod {self._uid}")

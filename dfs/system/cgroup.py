@@ -5,7 +5,7 @@ import math
 import os
 from pathlib import Path, PurePosixPath
 
-from dfs.system.vfs import mountinfo
+from dfs.system.vfs import mountinfo, pathcheck
 
 _LIMIT_FILES = ("memory.limit_in_bytes", "memory.max", "memory.high")
 _RESERVE = 256 << 20  # bytes that are never spare; kubelet evicts pods when 100 MiB are left
@@ -90,7 +90,7 @@ class MemoryCgroup:
 
 def is_version_1(directory: Path) -> bool:
     """Whether a memory cgroup is one of version 1."""
-    return (directory / _V1_MARKERS["memory"]).exists()
+    return pathcheck.exists(directory / _V1_MARKERS["memory"])
 
 
 def members(directory: Path) -> set[int]:

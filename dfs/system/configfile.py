@@ -25,6 +25,7 @@ from typing import Any
 from dfs.errors import ConfigError
 from dfs.system import inputs
 from dfs.system.usertext import read_text
+from dfs.system.vfs import pathcheck
 
 FILE = "dfs.toml"
 VARIABLE = "DFS_CONFIG"
@@ -151,7 +152,7 @@ def locate(beside: Path | None, named: str | None = None) -> Path | None:
     if chosen is not None:
         return Path(chosen) if chosen else None
     path = None if beside is None else beside.parent / FILE
-    return path if path is not None and path.exists() else None
+    return path if path is not None and pathcheck.exists(path) else None
 
 
 def raise_problems(problems: list[str]) -> None:

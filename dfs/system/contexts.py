@@ -10,6 +10,7 @@ import re
 from pathlib import Path
 
 from dfs.errors import AlreadyExists, ConfigError
+from dfs.system.vfs import pathcheck
 
 LOCAL_FILES = (Path(".demo/cluster.json"), Path("cluster.json"))
 MACHINE_FILE = Path("/etc/dfs/cluster.json")  # written by `dfs.admin.machine`
@@ -30,11 +31,11 @@ def chosen_cluster(choice: ClusterChoice = None) -> Path | None:
             return context_file(given[1:])
         return Path(given, "cluster.json") if os.path.isdir(given) else Path(given)
     for path in LOCAL_FILES:
-        if path.exists():
+        if pathcheck.exists(path):
             return path
     if name := current_context():
         return context_file(name)
-    return MACHINE_FILE if MACHINE_FILE.exists() else None
+    return MACHINE_FILE if pathcheck.exists(MACHINE_FILE) else None
 
 
 def find_cluster(choice: ClusterChoice = None) -> Path:
@@ -48,7 +49,7 @@ def find_cluster(choice: ClusterChoice = None) -> Path:
 
 def list_contexts() -> dict[str, Path]:
     """Return the cluster file of each context, sorted by name."""
-    links = (path for path in sorted(_directory().glob("*")) if path.is_symlink())
+    links = (path for path in sorted(_directory().glob("*")) if pathcheck.is_symlink(path))
     return {path.name: path.readlink() for path in links if _NAME.fullmatch(path.name)}
 
 

@@ -13,6 +13,8 @@ from functools import partial
 from io import FileIO
 from pathlib import Path
 
+from dfs.system.vfs import pathcheck
+
 
 @contextmanager
 def errors_named(path: Path | str) -> Iterator[None]:
@@ -41,7 +43,7 @@ def sync_directory(path: Path) -> None:
 
 def make_directory(path: Path, mode: int = 0o700) -> None:
     """Create a directory durably, unless it exists."""
-    if not path.is_dir():
+    if not pathcheck.is_dir(path):
         path.mkdir(mode, exist_ok=True)
         sync_directory(path.parent)
 
@@ -58,7 +60,7 @@ def replacing(
     """
     staged = path.with_name(temporary)
     with errors_named(path):
-        mode = 0o600 if secret or path.exists() else 0o666
+        mode = 0o600 if secret or pathcheck.exists(path) else 0o666
         staged.unlink(missing_ok=True)  # left by a crash
         file = FileIO(staged, "x", opener=partial(os.open, mode=mode))
     try:

@@ -8,6 +8,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from dfs.system.vfs import pathcheck
 from dfs.wire import reference
 from dfs.wire.arguments import RpcMethod, checker
 from dfs.wire.message_format import UnnamedFormat, WireTuple
@@ -165,7 +166,7 @@ def page() -> str:
 
 if __name__ == "__main__":
     path = Path(__file__).parents[2] / "docs/reference/rpc.md"
-    if path.exists():
+    if pathcheck.exists(path):
         notice = path.read_text().splitlines()[0]
         path.write_text(f"{notice}\n\n{page()}")
     else:  # An installed package has no manual.

@@ -24,6 +24,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.pages.mapped_pages import MappedPages
 from dfs.fuse.callers import read_proc
+from dfs.system.vfs import pathcheck
 from dfs.volume.grants.locks import EXCLUSIVE
 
 log = logging.getLogger(__name__)
@@ -161,7 +162,7 @@ def _mapped_in(pids: set[int], openers: set[int], mappable: set[int]) -> tuple[s
 
 
 def _is_running(pid: int) -> bool:
-    return Path(f"/proc/{pid}").exists()
+    return pathcheck.exists(Path(f"/proc/{pid}"))
 
 
 def _shared_file(line: bytes) -> int:

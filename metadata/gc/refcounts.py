@@ -20,6 +20,7 @@ from dfs.metadata.gc import ledger, object_ids
 from dfs.metadata.gc.ledger import FamilyLedger
 from dfs.metadata.gc.object_ids import SHORT, short_pages
 from dfs.system.sqlite import open_database
+from dfs.system.vfs import pathcheck
 from dfs.wire.reports.gc_status import GcChunkStatus, GcTotals
 
 FORMAT = 3  # Earlier formats lack the ledger.
@@ -457,7 +458,7 @@ def verified(path: str) -> Iterator[RefCounts]:
             yield counts
     finally:
         # While `dfs gc why` has the database open, the log remains and is merged into it later.
-        if not Path(path + "-wal").exists():
+        if not pathcheck.exists(Path(path + "-wal")):
             try:
                 checksum.write_bytes(_digest(path))
             except OSError:  # the disk is full, or `opened` has removed the database

@@ -15,6 +15,7 @@ from dfs.metadata.journal.records import (
     F_PAYLOAD,
     F_SEQ,
 )
+from dfs.system.vfs import pathcheck
 from dfs.volume import entries
 from dfs.volume.records.entry_types import unpack_genesis
 
@@ -35,7 +36,7 @@ def survey(directory: Path) -> dict[bytes, JournalEnd]:
     names: dict[bytes, str] = {}
     newest: dict[bytes, tuple[int, bytes]] = {}  # (seq, payload)
     ended: set[bytes] = {MAP_JOURNAL}
-    paths = sorted((directory / "journals").glob("*.log"))
+    paths = sorted(pathcheck.matching(directory / "journals", "*.log"))
     for path in paths:
         data = path.read_bytes()
         if path == paths[-1] and len(data) <= HEADER.size:

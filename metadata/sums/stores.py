@@ -15,6 +15,7 @@ from dfs.metadata.sums.summary import Sums
 from dfs.metadata.sums.table import SummedTree, SumsTable, opened_table, remove_table
 from dfs.metadata.sums.window_use import WindowTotals
 from dfs.rpc.blobs import BlobClient
+from dfs.system.vfs import pathcheck
 from dfs.volume.dead_space import DataSpace
 from dfs.wire.methods.sums_rpc import WASTEFUL, WastefulReply
 
@@ -82,10 +83,10 @@ class SumsOnDisk:
     def volumes(self) -> list[bytes]:
         """See `SumsStore.volumes`. The tables of earlier formats are deleted."""
         name = "[0-9a-f]" * 32
-        old = [*self._directory.glob(name + OLD_SUFFIX)]
+        old = [*pathcheck.matching(self._directory, name + OLD_SUFFIX)]
         for path in old:
             remove_table(str(path))
-        tables = [*self._directory.glob(name + SUFFIX), *old]
+        tables = [*pathcheck.matching(self._directory, name + SUFFIX), *old]
         return [*{bytes.fromhex(path.stem) for path in tables}]
 
     async def advance(self, volume: bytes, to: SummedTree) -> bool:
@@ -121,21 +122,21 @@ class SumsOnDisk:
 
 
 def _read(path: str, inos: Sequence[int]) -> SumsReading:
-    if not Path(path).exists():
+    if not pathcheck.exists(Path(path)):
         return None, ()
     with opened_table(path) as table:
         return table.read(inos)
 
 
 def _space(path: str) -> DataSpace:
-    if not Path(path).exists():
+    if not pathcheck.exists(Path(path)):
         return DataSpace()
     with opened_table(path) as table:
         return table.space()
 
 
 def _totals(path: str) -> WindowTotals:
-    if not Path(path).exists():
+    if not pathcheck.exists(Path(path)):
         return WindowTotals()
     with opened_table(path) as table:
         return table.windows().totals()

@@ -47,8 +47,8 @@ def pwritev(fd, buffers, offset, flags=0):
     return _transfer(_libc.pwritev64v2, fd, [*map(bytearray, buffers)], offset, flags)
 
 
-def pidfd_open(pid):
-    return _checked(_libc.syscall(_PIDFD_OPEN, pid, 0))
+def pidfd_open(pid, flags=0):
+    return _checked(_libc.syscall(_PIDFD_OPEN, pid, flags))
 
 
 def _pidfd_send_signal(pidfd, number):

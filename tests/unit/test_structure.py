@@ -52,6 +52,21 @@ def imports(tree):
     return found
 
 
+def test_the_product_takes_no_unreadable_path_for_a_missing_one():
+    """Use `dfs.system.vfs.pathcheck`, because these methods of `Path` hide all errors."""
+    methods = ("exists", "is_dir", "is_file", "is_symlink")
+    other_types = ("entry", "record")  # `os.DirEntry` and `StackRecord`
+    calls = [
+        f"{module}: {ast.unparse(node)}"
+        for module, tree in modules().items()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Call) and not node.args and not module.startswith("dfs.testing")
+        if isinstance(node.func, ast.Attribute) and node.func.attr in methods
+        if ast.unparse(node.func.value) not in other_types
+    ]
+    assert calls == []
+
+
 def test_no_folder_has_too_many_modules():
     files = [file for top in ("dfs", *PROGRAMS) for file in (ROOT / top).rglob("*.py")]
     sizes = Counter(file.parent for file in files if file.name != "__init__.py")

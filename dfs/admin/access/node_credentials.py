@@ -13,6 +13,7 @@ from dfs.daemon.datadir import DIRECTORIES, MARKER
 from dfs.disk.sharedfile import replace_file
 from dfs.system import inputs
 from dfs.system.durable import errors_named
+from dfs.system.vfs import pathcheck
 
 
 class NodeCredentials(NamedTuple):
@@ -70,7 +71,7 @@ def store(directory: Path, papers: NodeCredentials) -> None:
     """Write credentials into a node's data directories, owned by the directories' user."""
     for role in ROLES:
         data = directory / DIRECTORIES[role]
-        if (data / MARKER).exists():
+        if pathcheck.exists(data / MARKER):
             store_role(data, role, papers)
 
 
@@ -80,7 +81,7 @@ def store_role(data: Path, role: str, papers: NodeCredentials) -> None:
     An existing credential from the same CA is kept, because a new one would restart the daemon.
     """
     own = data / FILE
-    if not own.exists() or _authority(_read(own)) != _authority(papers.credential):
+    if not pathcheck.exists(own) or _authority(_read(own)) != _authority(papers.credential):
         _write(own, papers.credential)
     if role == METADATA and papers.authority:
         _write(data / authority.FILE, papers.authority)
@@ -99,9 +100,9 @@ def read(directory: Path) -> NodeCredentials | None:
     """Read a node's credentials, or return None if it has none."""
     for role in ROLES:
         data = directory / DIRECTORIES[role]
-        if (data / FILE).exists():
+        if pathcheck.exists(data / FILE):
             key = data / authority.FILE
-            return NodeCredentials(_read(data / FILE), _read(key) if key.exists() else b"")
+            return NodeCredentials(_read(data / FILE), _read(key) if pathcheck.exists(key) else b"")
     return None
 
 

@@ -36,6 +36,7 @@ from dfs.errors import (
     Unreachable,
 )
 from dfs.rpc import calls
+from dfs.system.vfs import pathcheck
 from dfs.wire.methods import auth_rpc, node_rpc
 
 log = logging.getLogger(__name__)
@@ -80,7 +81,7 @@ async def begin(file: Path) -> None:
             await _let_clients_reconnect(role)
             log.info(f"{name} has a credential")
         operator = node_credentials.operator(cluster.get_map())
-    if not (place / FILE).exists():
+    if not pathcheck.exists(place / FILE):
         replace_file(place / LENIENT, b"Plain connections are made as long as this file is here.\n")
         replace_file(place / FILE, made.credential(operator.uri()), secret=True)
     async with _cluster(file) as cluster:  # encrypted now
@@ -121,7 +122,7 @@ async def finish(file: Path) -> None:
                 await calls.call(cluster.rpc, address, auth_rpc.STRICT, (), timeout=TIMEOUT)
             await _restarted(cluster, address, f"{node.name} {role}", lenient=False)
             await _let_clients_reconnect(role)
-    if (file.parent / LENIENT).exists():
+    if pathcheck.exists(file.parent / LENIENT):
         (file.parent / LENIENT).unlink()
     log.info("connections from other machines now need a credential")
 
@@ -186,7 +187,7 @@ async def _authority(cluster: Cluster, place: Path, *, begun: bool) -> Certifica
     `begun` means that some daemons have credentials, so the rest must come from the same CA.
     """
     path = place / authority.FILE
-    if path.exists():
+    if pathcheck.exists(path):
         return authority.read(path)
     for node in cluster.get_map().nodes:
         if node.metadata_addr:

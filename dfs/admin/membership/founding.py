@@ -20,6 +20,7 @@ from dfs.auth.authority import read as read_authority
 from dfs.cluster.address import is_local
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -65,12 +66,12 @@ async def found_cluster(nodes: list[ClusterNode], grow: bool = False) -> list[st
             f"{etc.path} belongs to another cluster: remove it if that cluster is no longer needed"
         )
     await machine.prepare()
-    if not etc.file.exists():
+    if not pathcheck.exists(etc.file):
         etc.create(ClusterMap.create(secrets.token_bytes(16), nodes, grow=grow), [], secure=True)
     cluster = etc.load_map()
     node = next(node for node in cluster.nodes if node.name == own.name)
     authority = etc.path / AUTHORITY
-    credentials = issue(read_authority(authority), node) if authority.exists() else None
+    credentials = issue(read_authority(authority), node) if pathcheck.exists(authority) else None
     await serve_here(cluster, node, credentials)
     authority.unlink(missing_ok=True)  # the node has it, and gives it to the others
     others = [other.name for other in cluster.nodes if other != node]

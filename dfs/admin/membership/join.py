@@ -40,6 +40,7 @@ from dfs.system.configfile import DAEMON, find
 from dfs.system.durable import errors_named
 from dfs.system.progress import SoftTimeout
 from dfs.system.usertext import read_text
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +54,7 @@ _ASSIGNMENT = re.compile(r"""^[ \t]*(\w+)[ \t]*=((?:"[^"]*"|'[^']*')?(?:\\\n|.)*
 def reference(cluster_id: str, seeds: tuple[str, ...], directory: Path | None) -> ClusterRef:
     """Return the cluster that the arguments name, or else the local one. Raises `ConfigError`."""
     file = (directory or machine.ETC) / "cluster.json"
-    if not cluster_id and not seeds and file.exists():
+    if not cluster_id and not seeds and pathcheck.exists(file):
         return ClusterRef.load(file)
     try:
         given = bytes.fromhex(cluster_id)
@@ -237,7 +238,7 @@ async def _find(
             )
         # A metadata node that has lost its data must not vote again, because it has forgotten its
         # promises. A chunkserver may start empty.
-        blank = node.metadata_addr and not (data / DIRECTORIES[METADATA] / MARKER).exists()
+        blank = node.metadata_addr and not pathcheck.exists(data / DIRECTORIES[METADATA] / MARKER)
         if blank and await served_before(cluster.rpc, newest, node):
             raise ConfigError(f"{data} has no data, but {name} has served before. {AMNESIA}")
     return newest, node
@@ -246,7 +247,7 @@ async def _find(
 def _install_credentials(local: ClusterDir, data: Path, issued: NodeCredentials) -> None:
     """Install credentials for the daemons, and for this machine's clients if they have none."""
     store(data, issued)
-    if not (local.path / FILE).exists():
+    if not pathcheck.exists(local.path / FILE):
         replace_file(local.path / FILE, issued.credential, secret=True)
 
 
@@ -255,7 +256,7 @@ async def _replace_banned_credential(
 ) -> None:
     """Replace the machine's credential if it belongs to a node that is or will be banned."""
     file = local.path / FILE
-    if issued is None or not file.exists():
+    if issued is None or not pathcheck.exists(file):
         return
     try:
         old = subject_of(NodeCredentials(inputs.read_file(file, inputs.PEM_FILE), b""))
@@ -298,7 +299,7 @@ def _write_files(local: ClusterDir, newest: ClusterMap) -> None:
 def _allow_address(node: ClusterNode, *, allow: bool) -> None:
     """Allow the daemons to listen without authentication, or raise `ConfigError`."""
     file = machine.ETC / OPTIONS
-    text = read_text(file) if file.exists() else ""
+    text = read_text(file) if pathcheck.exists(file) else ""
     options = find(ClusterDir(machine.ETC).file)
     allowed = options is not None and options.table(DAEMON).get(ALLOW.strip("-")) is True
     variables = dict(_ASSIGNMENT.findall(text))

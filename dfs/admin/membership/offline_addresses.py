@@ -10,6 +10,7 @@ from dfs.cluster.changes.edits import SetAddress, apply_edits
 from dfs.cluster.map import ROLES, ClusterMap
 from dfs.daemon.links.new_addresses import with_changes, write_changes
 from dfs.errors import ConfigError, Forbidden
+from dfs.system.vfs import pathcheck
 
 
 async def is_down(directory: ClusterDir) -> bool:
@@ -53,7 +54,7 @@ def record_addresses(directory: ClusterDir, file: Path, edit: SetAddress) -> Non
     for data in directory.data_directories(cluster):
         write_changes(data, changes, cluster)
     beside = ClusterDir.of_file(file)
-    if beside.file.exists():
+    if pathcheck.exists(beside.file):
         beside.write_seeds(moved)
 
 

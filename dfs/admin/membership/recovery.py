@@ -31,6 +31,7 @@ from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Unreachable, Wro
 from dfs.metadata.journal.survey import JournalEnd, survey
 from dfs.rpc import calls
 from dfs.system.durable import sync_directory
+from dfs.system.vfs import pathcheck
 from dfs.wire.methods import map_rpc, node_rpc
 
 LOST_TIMEOUT = 5.0  # seconds of silence after which a daemon counts as lost
@@ -73,7 +74,7 @@ async def plan(data: Path, names: Sequence[str], chunks_of: Sequence[str] = ()) 
     """
     marker = read_marker(data, METADATA)
     places = (data / "map", data / RECOVERED_MAP)
-    maps = [read_map(path) for path in places if path.exists()]
+    maps = [read_map(path) for path in places if pathcheck.exists(path)]
     if not maps:
         raise ConfigError(f"{data} has no cluster map: this node has never run, and holds no data")
     known = max(maps, key=lambda m: m.epoch)

@@ -26,6 +26,7 @@ from dfs.daemon.datadir import MARKER, read_map, read_marker
 from dfs.daemon.lifecycle import check_not_removed
 from dfs.env import Rpc
 from dfs.errors import ConfigError, DfsError, StaleEpoch
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -70,8 +71,8 @@ async def find_map(given: Path, data: Path, who: JoiningNode) -> ClusterMap:
     the cluster does not know it. Raises `DfsError`.
     """
     initial = read_map(given)
-    if (data / MARKER).exists():
-        own = read_map(data / "map") if (data / "map").exists() else initial
+    if pathcheck.exists(data / MARKER):
+        own = read_map(data / "map") if pathcheck.exists(data / "map") else initial
         newest = max(initial, own, key=lambda m: m.epoch)
         check_not_removed(newest, bytes.fromhex(read_marker(data, who.role).node_id))
         return newest

@@ -30,6 +30,7 @@ from dfs.mounts.upload_note import is_uploading
 from dfs.system import linux, systemd
 from dfs.system.durable import errors_named
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import mounts_at
 
 log = logging.getLogger(__name__)
@@ -151,7 +152,7 @@ class ForegroundBlockMount:
                 _mount(self._request, start)
             except DfsError as e:
                 systemd.notify(systemd.status(f"error: {e}"))
-                if not note.exists():
+                if not pathcheck.exists(note):
                     raise
                 return os.EX_NOPERM  # systemd must not restart an evicted mount.
             return self._serve()

@@ -17,6 +17,7 @@ from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError
 from dfs.system.command_line import command_line
 from dfs.system.durable import errors_named
+from dfs.system.vfs import pathcheck
 
 HOOK = "dfs_upgrade_hook"
 _STAGED = ".new"
@@ -35,14 +36,14 @@ def hand_over(supervisor: int) -> Callable[[], None]:
     environment = programs.parent
     packages = next(environment.glob("lib/python*/site-packages"), None)
     is_own = programs.resolve() == Path(sys.executable).parent.resolve()
-    if packages is None or not (environment / "pyvenv.cfg").exists():
+    if packages is None or not pathcheck.exists(environment / "pyvenv.cfg"):
         if is_own:
             return lambda: None
         raise ConfigError(
             f"the mount runs from {environment}, which is not a virtual environment: {_REMOUNT}"
         )
     link = packages / f"{HOOK}{upgrade_hook.LINKS}" / upgrade_hook.identity(supervisor)
-    before = link.readlink() if link.is_symlink() else None
+    before = link.readlink() if pathcheck.is_symlink(link) else None
     if not is_own:
         _install_hook(packages, link.parent)
     _point(link, None if is_own else Path(sys.executable))
@@ -56,7 +57,7 @@ def _point(link: Path, interpreter: Path | None) -> None:
             staged.unlink(missing_ok=True)
             staged.symlink_to(interpreter)
             staged.replace(link)
-        elif link.is_symlink():
+        elif pathcheck.is_symlink(link):
             link.unlink()
 
 

@@ -32,6 +32,7 @@ from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_
 from dfs.system.command_line import command_line
 from dfs.system.durable import errors_named
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts_at
 
 log = logging.getLogger(__name__)
@@ -95,7 +96,7 @@ def start_mount(
             if replacing is None:
                 _forget_fenced(directory, where, pid_file)
             process = replacing or _process(directory, volume, pid_file)
-            log_start = process.log.stat().st_size if process.log.exists() else 0
+            log_start = process.log.stat().st_size if pathcheck.exists(process.log) else 0
             child = launch(process, arguments, writer, variables or {})
             if replacing is None:
                 record = process.pid_file.with_suffix(".mountpoint")
@@ -232,9 +233,9 @@ def check_mount_point(where: Path) -> Path:
             f"{path} has {mounted[-1]} mounted on it already: run `{how} {path}` first, or choose "
             "another directory"
         )
-    if not path.exists():
+    if not pathcheck.exists(path):
         raise ConfigError(f"mount point {path} does not exist: mkdir {path}")
-    if not path.is_dir():
+    if not pathcheck.is_dir(path):
         raise ConfigError(f"mount point {path} is not a directory")
     if any(path.iterdir()):
         raise ConfigError(
@@ -268,7 +269,7 @@ def is_dead(path: Path) -> bool:
 
 def forget_dead(directory: ClusterDir) -> None:
     """Release the names of mounts whose process and mount point are both gone."""
-    if not directory.run.is_dir():
+    if not pathcheck.is_dir(directory.run):
         return
     with _name_lock(directory):
         for process, where in directory.mounts():

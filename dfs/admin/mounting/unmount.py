@@ -56,6 +56,7 @@ from dfs.mounts.stop_order import END_NOW
 from dfs.mounts.upload_note import is_uploading
 from dfs.system.command_line import command_line
 from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import KIND, MountEntry, canonical, mounts_at
 
 log = logging.getLogger(__name__)
@@ -502,7 +503,7 @@ def sync_command(mount: MountEntry, path: str) -> list[str]:
     if mount.kind == KIND:
         return ["sync", path]
     if is_raw(mount):  # A bind mount may be of the node itself.
-        return ["sync", f"{path}/{DEVICE_NODE}" if Path(path).is_dir() else path]
+        return ["sync", f"{path}/{DEVICE_NODE}" if pathcheck.is_dir(Path(path)) else path]
     return ["sync", "--file-system", path]
 
 
@@ -514,6 +515,6 @@ def _log(pid: int) -> tuple[Path, int] | None:
     """The file that a mount's standard error goes to, if it is one, and its size now."""
     try:
         path = Path(f"/proc/{pid}/fd/2").readlink()
-        return (path, path.stat().st_size) if path.is_file() else None
+        return (path, path.stat().st_size) if pathcheck.is_file(path) else None
     except OSError:
         return None

@@ -18,6 +18,7 @@ from dfs.cluster.map import CHUNK, ClusterNode
 from dfs.daemon.datadir import DIRECTORIES, MARKER, DirectoryMarker, has_data, read_marker
 from dfs.errors import ConfigError
 from dfs.system.durable import sync_directory
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts, mounts_at
 
 log = logging.getLogger(__name__)
@@ -29,7 +30,11 @@ MARKER_TIMEOUT = 5.0  # seconds; a failed disk may hang
 def linked_paths(base: Path) -> dict[str, Path]:
     """Return the chunk directory of each member below `base`, even if its disk has failed."""
     ours = {mount.point for mount in mounts() if mount.kind == KIND}  # these may block
-    links = [entry / CHUNKS for entry in canonical(base).glob("*") if str(entry) not in ours]
+    links = [
+        entry / CHUNKS
+        for entry in pathcheck.matching(canonical(base), "*")
+        if str(entry) not in ours
+    ]
     return {link.parent.name: canonical(link) for link in links if os.path.lexists(link)}
 
 
@@ -78,7 +83,7 @@ def check_contents(
     Raises `ConfigError` if it has other data, and names the owner if that is one of `members`.
     """
     try:
-        if (path / MARKER).exists():
+        if pathcheck.exists(path / MARKER):
             marker = read_marker(path, CHUNK)
             if member is None or marker.node_id != member.node_id.hex():
                 if owner := _name_in(marker, members):
@@ -92,12 +97,12 @@ def check_contents(
                     f"{marker.cluster_id[:8]}: empty it if that data is no longer needed"
                 )
             return True
-        if path.exists() and has_data(path):
+        if pathcheck.exists(path) and has_data(path):
             raise ConfigError(f"{path} is not empty: a new disk needs an empty directory")
-        existing = next(around for around in (path, *path.parents) if around.exists())
+        existing = next(around for around in (path, *path.parents) if pathcheck.exists(around))
     except OSError as e:
         raise ConfigError(f"cannot use {path} as a disk: {e.strerror}") from e
-    if not existing.is_dir() or not os.access(existing, os.W_OK):
+    if not pathcheck.is_dir(existing) or not os.access(existing, os.W_OK):
         raise ConfigError(
             f"{existing} is not a writable directory: check its owner and its mount options"
         )
@@ -111,11 +116,11 @@ def link_disk(member_directory: Path, path: Path) -> None:
     member_directory.mkdir(exist_ok=True)
     if canonical(link) == path:
         return
-    if not link.is_symlink() and os.path.lexists(link):
+    if not pathcheck.is_symlink(link) and os.path.lexists(link):
         if mounts_at(canonical(link)):
             raise ConfigError(f"the old disk is still mounted at {link}: unmount it")
         names = (link.with_suffix(f".old{i}") for i in itertools.count(1))
-        aside = link.rename(next(name for name in names if not name.exists()))
+        aside = link.rename(next(name for name in names if not pathcheck.exists(name)))
         log.info(f"moved the old data to {aside}")
     temporary = link.with_suffix(".tmp")
     temporary.unlink(missing_ok=True)
@@ -128,7 +133,7 @@ def link_disk(member_directory: Path, path: Path) -> None:
 def unlink_disk(member_directory: Path) -> None:
     """Remove a member's directory, except for any data in it. The disk is not accessed."""
     (member_directory / "map").unlink(missing_ok=True)
-    if (member_directory / CHUNKS).is_symlink():
+    if pathcheck.is_symlink(member_directory / CHUNKS):
         (member_directory / CHUNKS).unlink()
-    if member_directory.exists() and not any(member_directory.iterdir()):
+    if pathcheck.exists(member_directory) and not any(member_directory.iterdir()):
         member_directory.rmdir()

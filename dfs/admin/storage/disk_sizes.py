@@ -7,11 +7,12 @@ from dfs.admin.nodes import statuses
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.cluster.sizing import weight_by_size
 from dfs.env import Rpc
+from dfs.system.vfs import pathcheck
 
 
 def size_of(path: Path) -> int:
     """The bytes of the file system that has, or will have, this path."""
-    return shutil.disk_usage(next(filter(Path.exists, (path, *path.parents)))).total
+    return shutil.disk_usage(next(filter(pathcheck.exists, (path, *path.parents)))).total
 
 
 async def running_sizes(rpc: Rpc, m: ClusterMap) -> dict[int, int]:

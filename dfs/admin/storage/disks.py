@@ -62,6 +62,7 @@ from dfs.cluster.sizing import differs, weight_by_size
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, StaleEpoch
 from dfs.system import inputs
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import canonical
 from dfs.wire.reports.node_status import NodeStatus
 
@@ -117,7 +118,7 @@ def release_credential(file: Path, name: str) -> None:
     own = host.directory.path / CREDENTIAL
     local = {node.name: node for node in host.directory.load_map().nodes if host.has(node.name)}
     disk = local.pop(name, None)
-    if disk is None or disk.metadata_addr or not own.exists():
+    if disk is None or disk.metadata_addr or not pathcheck.exists(own):
         return
     pem = inputs.read_file(own, inputs.PEM_FILE)
     subject = node_credentials.subject_of(node_credentials.NodeCredentials(pem, b""))
@@ -337,7 +338,9 @@ class LocalDisks:
         self._host.directory.adopt(newest)
         await self._host.attach(member.name, path)
         credentials = None
-        if not (path / CREDENTIAL).exists() and (invitation := await invite(self._cluster, member)):
+        if not pathcheck.exists(path / CREDENTIAL) and (
+            invitation := await invite(self._cluster, member)
+        ):
             credentials = await accept(invitation)
         await self._host.start(newest, member, credentials)
         return AttachedDisk(member.name, str(path), member.chunk_addr, member.chunk_weight)

@@ -17,6 +17,7 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.common.suggestions import files
 from dfs.system import contexts
+from dfs.system.vfs import pathcheck
 
 
 def _names(_ctx: click.Context, _param: click.Parameter, start: str) -> list[str]:
@@ -104,5 +105,5 @@ def _warn_if_overridden() -> None:
         return
     if os.environ.get("DFS_CLUSTER"):
         warn("DFS_CLUSTER is set, and takes precedence over the current context")
-    elif local := [path for path in contexts.LOCAL_FILES if path.exists()]:
+    elif local := [path for path in contexts.LOCAL_FILES if pathcheck.exists(path)]:
         warn(f"in this directory, {local[0]} takes precedence over the current context")

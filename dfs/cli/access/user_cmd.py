@@ -26,6 +26,7 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.common.units import duration
 from dfs.errors import DfsError
+from dfs.system.vfs import pathcheck
 
 if TYPE_CHECKING:
     from dfs.admin.access.users import UserAdmin
@@ -217,7 +218,7 @@ def add(
     from dfs.auth.grants import check_name
 
     path = output or Path(f"{name}.dfs")
-    if path.exists():
+    if pathcheck.exists(path):
         raise click.UsageError(f"{path} exists: name another file with --output")
     check_name(name)
     _check_writable(path)

@@ -33,6 +33,7 @@ from dfs.cli.common.spellings import AliasedOption, CommandGroup
 from dfs.cli.common.units import SecondsType, duration
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.errors import ConfigError
+from dfs.system.vfs import pathcheck
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -713,7 +714,7 @@ cluster.add_command(upgrade)
 def _directory(directory: Path | None, cluster_path: str | None) -> Path:
     if directory is None:
         return cluster_file(cluster_path).parent
-    if not (directory / "cluster.json").exists():
+    if not pathcheck.exists(directory / "cluster.json"):
         raise ConfigError(
             f"there is no cluster in {directory}: create one with `dfs cluster init --dir "
             f"{directory}`"

@@ -8,6 +8,7 @@ import click
 from dfs.cli.common.invocation import cluster_file, cluster_option, echo_json, json_option
 from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import ConfigError
+from dfs.system.vfs import pathcheck
 
 
 @click.group(cls=CommandGroup)
@@ -80,6 +81,6 @@ def _used(cluster_path: str | None) -> Path:
     if named := os.environ.get(VARIABLE):
         return Path(named)
     path = cluster_file(cluster_path).parent / FILE
-    if not path.exists():
+    if not pathcheck.exists(path):
         raise ConfigError(f"there is no {path}: `dfs config example` prints one")
     return path

@@ -28,6 +28,7 @@ from dfs.cluster.map import ROLES, ClusterMap
 from dfs.daemon.datadir import PROGRAMS
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError, NoQuorum
+from dfs.system.vfs import pathcheck
 from dfs.wire.methods.map_rpc import MapHistoryEntry
 
 MakeEdits = Callable[[ClusterMap, Sequence[Edit]], Sequence[Edit]]
@@ -244,7 +245,7 @@ async def show_nodes(file: Path, as_json: bool) -> None:
 
 def _is_special(path: Path) -> bool:
     """Whether it is a pipe or a device, which is written into and not replaced."""
-    return path.exists() and not path.is_file()
+    return pathcheck.exists(path) and not pathcheck.is_file(path)
 
 
 def _print_history(entries: Sequence[MapHistoryEntry], *, as_json: bool) -> None:

@@ -24,6 +24,7 @@ from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.monitoring.log_level_cmd import node_log_level
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError
+from dfs.system.vfs import pathcheck
 from dfs.version import VERSION
 
 ROLE_OF = {program: role for role, program in PROGRAMS.items()}
@@ -158,7 +159,7 @@ def format_(
         raise ConfigError(f"{cluster_map} has no node {name}; it has {names}")
     wants_metadata = role in (None, PROGRAMS[METADATA]) and bool(member.metadata_addr)
     directory = data / DIRECTORIES[METADATA] if role is None else data
-    if wants_metadata and not new and not (directory / MARKER).exists():
+    if wants_metadata and not new and not pathcheck.exists(directory / MARKER):
         own = None if authority is None else for_requests(issue(read(authority), member))
 
         async def ask() -> str:
@@ -174,7 +175,7 @@ def format_(
                 "name. Replace it with `dfs cluster node replace`; if most nodes are lost, run "
                 f"`dfs cluster recover` on a survivor ({GUIDE}). If it never served, pass --new"
             )
-    around = next(path for path in (data, *data.absolute().parents) if path.exists())
+    around = next(path for path in (data, *data.absolute().parents) if pathcheck.exists(path))
     owner = around.stat().st_uid
     if role is None:
         made = format_node(data, cluster, member)

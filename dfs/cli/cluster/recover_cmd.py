@@ -11,6 +11,7 @@ from dfs.cli.common.invocation import cluster_file, cluster_option, confirm, jso
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.display.tables import print_table
 from dfs.errors import ConfigError
+from dfs.system.vfs import pathcheck
 
 if TYPE_CHECKING:
     from dfs.admin.membership.recovery import RecoveryPlan
@@ -100,7 +101,7 @@ def recover(
     if data is None:
         directory = ClusterDir.of_file(cluster_file(cluster_path))
         data = directory.path / nodes[0] / DIRECTORIES[METADATA]
-        if not data.is_dir():
+        if not pathcheck.is_dir(data):
             raise ConfigError(
                 f"{data} does not exist: name a survivor of this machine first, or give its"
                 " metadata directory with --data"

@@ -19,6 +19,7 @@ from dfs.cli.common.suggestions import files
 from dfs.errors import ConfigError, DfsError, leaves
 from dfs.system import inputs
 from dfs.system.contexts import chosen_cluster
+from dfs.system.vfs import pathcheck
 
 if TYPE_CHECKING:
     import trio
@@ -96,7 +97,7 @@ def cluster_file(choice: str | None) -> Path:
             "no cluster is chosen: give --cluster FILE, set DFS_CLUSTER, or make a cluster here "
             "with `dfs cluster init`"
         )
-    if not path.exists():
+    if not pathcheck.exists(path):
         raise ConfigError(
             f"there is no cluster file {path}: create a cluster with `dfs cluster init`, or "
             "choose another file with --cluster or DFS_CLUSTER, or with `dfs context`"

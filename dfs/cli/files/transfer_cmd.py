@@ -19,6 +19,7 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.location import LOCATION, SourcesCommand, VolumeLocation, is_location
 from dfs.cli.common.suggestions import files
 from dfs.errors import InvalidArgument
+from dfs.system.vfs import pathcheck
 
 recursive_option = click.option(
     "-r", "--recursive", is_flag=True, help="Copy directories recursively."
@@ -79,7 +80,7 @@ def put(
     from dfs.cli.files.put_get import PutTransfer
 
     for source in sources:
-        if is_location(source) and not Path(source).exists():
+        if is_location(source) and not pathcheck.exists(Path(source)):
             raise click.UsageError(f"{source} is in a volume: dfs put copies local files")
     if "-" in sources and len(sources) > 1:
         raise click.UsageError("standard input can only be copied alone")
@@ -181,7 +182,7 @@ def get(
     volumes = {source.volume for source in sources}
     if len(volumes) > 1:
         raise click.UsageError("dfs get copies from one volume at a time")
-    if is_location(target) and not Path(target).parent.exists():
+    if is_location(target) and not pathcheck.exists(Path(target).parent):
         raise click.UsageError(f"{target} is in a volume: dfs get copies to local files")
     into = output_stream(os.fsencode(target))
     if into is not None and (recursive or len(sources) > 1):

@@ -30,6 +30,7 @@ from dfs.cli.replication.backup_sources import (
 from dfs.cli.replication.keyspace_restore_cmd import restore_keyspace
 from dfs.cli.volumes.oldcopies import warn_if_too_small
 from dfs.errors import DfsError
+from dfs.system.vfs import pathcheck
 
 if TYPE_CHECKING:
     from dfs.admin.backups.age import AgeIdentities
@@ -327,7 +328,9 @@ def fill_claims(cluster_path: str | None, identity_file: Path | None) -> None:
     start_logging(os.environ.get("DFS_LOG", "warning"))
 
     def read_keys() -> "AgeIdentities":
-        return AgeIdentities([identity_file] if identity_file and identity_file.exists() else [])
+        return AgeIdentities(
+            [identity_file] if identity_file and pathcheck.exists(identity_file) else []
+        )
 
     async def work() -> None:
         async with reached(cluster_file(cluster_path)) as cluster:

@@ -26,6 +26,7 @@ from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.display.tables import table_lines
 from dfs.cli.volumes.oldcopies import warn_if_too_small
 from dfs.errors import ConfigError, Forbidden
+from dfs.system.vfs import pathcheck
 
 if TYPE_CHECKING:
     from dfs.client.registry import Registry
@@ -105,9 +106,9 @@ def with_both[T](
     from dfs.cli.common.client import connect_registry
 
     other = Path(other_path)
-    other = other / "cluster.json" if other.is_dir() else other
+    other = other / "cluster.json" if pathcheck.is_dir(other) else other
     advice = "create a file on the other cluster with `dfs user add --admin`, and copy it here"
-    if not other.exists():
+    if not pathcheck.exists(other):
         raise ConfigError(f"there is no cluster file {other}: {advice}")
 
     async def run() -> T:

@@ -19,6 +19,7 @@ from dfs.client.backup.s3 import SCHEME
 from dfs.client.backup.sinks import part_path
 from dfs.errors import InvalidArgument
 from dfs.system.durable import errors_named
+from dfs.system.vfs import pathcheck
 
 PIPE = 1 << 20  # requested size of a pipe's buffer, in bytes
 READ_BYTES = 256 << 10  # bytes read at once
@@ -47,7 +48,7 @@ class BackupInput:
             # Bypass the buffer, whose lock a blocked thread would still hold at exit.
             number = os.dup(standard_stream("stdin").fileno())
             files: Iterator[FileIO] = iter((FileIO(number),))
-        elif path.is_dir():
+        elif pathcheck.is_dir(path):
             files = _parts(path)
         else:
             files = iter((FileIO(path),))
@@ -112,12 +113,12 @@ class BackupInput:
 
 def _parts(directory: Path) -> Iterator[FileIO]:
     number = 1
-    while (path := part_path(directory, number)).exists():
+    while pathcheck.exists(path := part_path(directory, number)):
         yield FileIO(path)
         number += 1
     if number == 1:
         raise InvalidArgument(f"{directory} holds no stream of `dfs send`: it has no {path.name}")
-    later = [p for p in directory.glob("*.dfs") if p.name > path.name]
+    later = [p for p in pathcheck.matching(directory, "*.dfs") if p.name > path.name]
     if later:
         raise Cut(
             f"{path} is missing, although the later part {min(later).name} exists: fetch the "

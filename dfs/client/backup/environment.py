@@ -10,6 +10,7 @@ from pathlib import Path
 
 from dfs.errors import ConfigError
 from dfs.system import inputs, usertext
+from dfs.system.vfs import pathcheck
 
 DIRECTORY = "DFS_BACKUP_ENV_DIR"
 _CURRENT = "..data"  # kubelet's link to the current version of all files
@@ -48,7 +49,7 @@ def _read_one_version(directory: Path) -> dict[str, str]:
     while True:
         version = link.resolve()
         try:
-            found = _read_files(version if link.is_symlink() else directory)
+            found = _read_files(version if pathcheck.is_symlink(link) else directory)
         except FileNotFoundError:
             if link.resolve() == version:
                 raise

@@ -27,6 +27,7 @@ from dfs.client.backup.sending import StreamSink
 from dfs.client.backup.source import ResumeToken
 from dfs.errors import InvalidArgument
 from dfs.system.durable import errors_named, make_directory, replacing, sync_directory
+from dfs.system.vfs import pathcheck
 
 
 class _Pipe(Protocol):
@@ -84,7 +85,7 @@ class FileSink(_OpenFileSink):
 
     def __init__(self, path: Path) -> None:
         # Write to a link's target, not to the link.
-        path = Path(os.path.realpath(path)) if path.is_symlink() else path
+        path = Path(os.path.realpath(path)) if pathcheck.is_symlink(path) else path
         self._replacing = replacing(path, f".dfs-send-{secrets.token_hex(8)}")
         super().__init__(path, self._replacing.__enter__())
 
@@ -169,7 +170,7 @@ class BackupDestination:
         sink: PipeSink | FileSink | DirectorySink
         if self.outlet is not None:
             sink = PipeSink(self.outlet)
-        elif self.path.is_dir():
+        elif pathcheck.is_dir(self.path):
             sink = DirectorySink(self.path, self.part_size, self.there.parts + 1)
         else:
             sink = FileSink(self.path)
@@ -200,11 +201,11 @@ async def destination(
         parts = _incomplete(await bucket.stored(), bucket.location)
         yield BackupDestination(path, None, part_size, parts, parts.parts > 0, bucket)
         return
-    if into is None and not await there.parent.is_dir():
+    if into is None and not await trio.to_thread.run_sync(pathcheck.is_dir, there.parent):
         raise InvalidArgument(f"{path.parent} is not a directory: create it first")
     if into is None and name.endswith("/"):
         await trio.to_thread.run_sync(make_directory, path, 0o777)
-    if into is not None or not await there.is_dir():
+    if into is not None or not await trio.to_thread.run_sync(pathcheck.is_dir, there):
         yield BackupDestination(path, into, part_size, nothing)
         return
     with _locked(path):
@@ -242,7 +243,7 @@ def _locked(directory: Path) -> Iterator[None]:
 async def stored(directory: Path) -> StoredParts:
     """Count the complete parts in a directory and read the last one's head; raises `Corrupt`."""
     found = StoredParts(0, None, None)
-    while (path := part_path(directory, found.parts + 1)).exists():
+    while pathcheck.exists(path := part_path(directory, found.parts + 1)):
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             file.seek(max(0, size - TAIL))

@@ -19,6 +19,7 @@ from dfs.base.buffers import PAGE
 from dfs.base.disk_limits import DiskLimits
 from dfs.client.diskcache.ledger import LEDGER_SIZE, SHARDS, CacheLedger
 from dfs.rpc.descriptors import boot_id
+from dfs.system.vfs import pathcheck
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +113,7 @@ class CacheDirectory:
     @contextmanager
     def _root(self, *, create: bool = False) -> Iterator[int]:
         if create:
-            if not self.path.parent.exists():
+            if not pathcheck.exists(self.path.parent):
                 self.path.parent.mkdir(parents=True, exist_ok=True)
                 self._warn(
                     f"the cache directory {self.path.parent} was missing and has been created:"

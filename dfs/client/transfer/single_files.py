@@ -19,6 +19,7 @@ from dfs.client.posix.permissions import (
 )
 from dfs.client.transfer.preserve import caller, local_acl, local_permissions
 from dfs.system.umask import current_umask
+from dfs.system.vfs import pathcheck
 from dfs.volume.items import DIR, REG
 from dfs.volume.view import Txn
 
@@ -101,11 +102,11 @@ def _settle(
 def prepare_locally(path: Path, content: StreamedContent) -> None:
     """Create an empty local file or directory, or narrow the file that will be overwritten."""
     path = Path(os.path.realpath(path))
-    if path.exists() and (content.is_dir or not path.is_file()):
+    if pathcheck.exists(path) and (content.is_dir or not pathcheck.is_file(path)):
         return
     above = path.parent.stat()
     directory = Inheritance.of(above.st_mode, above.st_gid, local_acl(path.parent, acl.DEFAULT))
-    replaced = local_permissions(path) if path.exists() else None
+    replaced = local_permissions(path) if pathcheck.exists(path) else None
     wanted = content.permissions(directory, replaced, current_umask())
     if replaced is None:
         create = path.mkdir if content.is_dir else path.touch

@@ -16,6 +16,7 @@ from dfs.mounts import client_note, fence_note
 from dfs.mounts.eviction_note import read_eviction
 from dfs.mountservice.holders import containers_with
 from dfs.mountservice.targets import dead_mounts
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.mountinfo import mounts_at
 
 CREDENTIAL, KEY = ".dfs", ".key"  # suffixes of the files with secrets
@@ -54,10 +55,10 @@ class TargetFiles:
         The kernel gives the number of a mount that has ended everywhere to the next one. The result
         is therefore empty if another target has that number now.
         """
-        others = {*self.directory.glob(f"*{DEVICE}")} - {self.path(target, DEVICE)}
+        others = {*pathcheck.matching(self.directory, f"*{DEVICE}")} - {self.path(target, DEVICE)}
         for file in others:
             with contextlib.suppress(FileNotFoundError):  # It has just been detached.
-                if file.read_text() == device and not file.with_suffix(EVICTED).exists():
+                if file.read_text() == device and not pathcheck.exists(file.with_suffix(EVICTED)):
                     return []
         return containers_with(device, target)
 
@@ -69,9 +70,9 @@ class TargetFiles:
 
     def fenced_devices(self) -> set[str]:
         """Return the device numbers of the fenced mounts of all targets."""
-        directories = self.directory.glob(f"*{fence_note.SUFFIX}")
+        directories = pathcheck.matching(self.directory, f"*{fence_note.SUFFIX}")
         devices = {device for each in directories for device in fence_note.read_service_notes(each)}
-        for note in self.directory.glob(f"*{EVICTED}"):
+        for note in pathcheck.matching(self.directory, f"*{EVICTED}"):
             with contextlib.suppress(FileNotFoundError):  # The target has never had a mount.
                 devices.add(note.with_suffix(DEVICE).read_text())
         return devices
@@ -92,7 +93,7 @@ class TargetFiles:
         """
         own = self.path(target, DEVICE)
         with self._noting_device:
-            for file in {*self.directory.glob(f"*{DEVICE}")} - {own}:
+            for file in {*pathcheck.matching(self.directory, f"*{DEVICE}")} - {own}:
                 with contextlib.suppress(FileNotFoundError):  # It has just been detached.
                     if file.read_text() == device:
                         file.unlink()
@@ -100,7 +101,7 @@ class TargetFiles:
 
     def devices(self) -> set[str]:
         """Return the device numbers of the last mounts of all targets."""
-        return {file.read_text() for file in self.directory.glob(f"*{DEVICE}")}
+        return {file.read_text() for file in pathcheck.matching(self.directory, f"*{DEVICE}")}
 
     def forget(self, target: str) -> None:
         """Delete the files of a target."""

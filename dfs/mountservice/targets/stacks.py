@@ -33,6 +33,7 @@ from dfs.mountservice.holders import containers_with_stack, describe_holders, re
 from dfs.mountservice.targets.files import EVICTED, STACKS, TargetFiles
 from dfs.mountservice.targets.stack_builder import build_in_child
 from dfs.system import linux
+from dfs.system.vfs import pathcheck
 from dfs.system.vfs.loop import LoopDevice
 from dfs.system.vfs.mountinfo import mounts_at
 
@@ -159,7 +160,7 @@ class BlockTarget:
                 return False
             record = StackRecord(stack.loop.name, attachment, stack.image_device, mount.device)
             (self._records / record.name).touch()
-            return not is_raw(mount) or (self._path / DEVICE_NODE).exists()
+            return not is_raw(mount) or pathcheck.exists(self._path / DEVICE_NODE)
         return False
 
     def start(

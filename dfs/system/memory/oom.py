@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dfs.system.cgroup import MemoryCgroup
+from dfs.system.vfs import pathcheck
 
 OWN_CGROUP = "DFS_OWN_CGROUP"  # set to 1 if a supervisor is the main process of its container
 NEVER_KILLED = -1000  # the value of oom_score_adj that exempts a process
@@ -41,7 +42,7 @@ class GroupKillSwitch:
     def _turn_off(self) -> str:
         for own in self._cgroup.directories()[:1]:
             setting = own / "memory.oom.group"  # cgroup v1 has none
-            if setting.exists() and setting.read_text().strip() == "1":
+            if pathcheck.exists(setting) and setting.read_text().strip() == "1":
                 if str(os.getpid()) not in (own / "cgroup.procs").read_text().split():
                     return f"this process is not in {own}"
                 setting.write_text("0")

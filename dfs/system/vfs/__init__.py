@@ -1,1 +1,1 @@
-"""Reads what the kernel knows about mounts, file locks and FUSE."""
+"""Reads what the kernel knows about paths, mounts, file locks and FUSE."""
