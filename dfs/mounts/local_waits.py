@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 CONTACT_TIMEOUT = SoftTimeout(30.0)  # seconds after which no further attempt begins
 MIN_ATTEMPT = 10.0  # seconds for a repeated request, which a starved daemon answers slowly
 MIN_STARVED = 1.0  # seconds; less does not explain why a request has timed out
+RECOVERY = 2.0  # seconds after a starvation in which a daemon may still fail requests
 _NO_ANSWER = (Unreachable, DeadlineExceeded, Busy, NoQuorum)
 
 
@@ -93,7 +94,7 @@ async def repeat_if_starved[T](
     No attempt begins after `timeout` seconds.
     """
     daemons = LocalDaemons(file)
-    is_starved = False
+    recovered_at = 0.0  # in the deadline's elapsed seconds
     with sampled_deadline(timeout, daemons) as deadline:
         while True:
             began, starved = deadline.elapsed, deadline.starved
@@ -101,13 +102,16 @@ async def repeat_if_starved[T](
                 return await request()
             except _NO_ANSWER as e:
                 enough = max(MIN_STARVED, (deadline.elapsed - began) / 2)
-                was_starved, is_starved = is_starved, deadline.starved - starved >= enough
-                # A daemon that runs again first fails the requests whose timeouts have passed.
-                if not (is_starved or was_starved) or not daemons():
+                if deadline.starved - starved >= enough:
+                    # A daemon that runs again first fails the requests whose timeouts have passed.
+                    # Several attempts can meet that, each too short to show a starvation.
+                    recovered_at = deadline.elapsed + RECOVERY
+                if began >= recovered_at or not daemons():
                     raise
                 if deadline.expired():
                     raise type(e)(f"{e}{deadline.cause()}", *e.details) from e
                 log.info("the machine is busy: still waiting for its daemons")
+            await trio.sleep(SAMPLE_INTERVAL)
 
 
 @contextlib.asynccontextmanager
