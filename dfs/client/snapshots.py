@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from itertools import chain, count
+from typing import TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.client import states
@@ -359,3 +360,6 @@ def free_name(txn: Txn, volume_id: bytes, now: int, prefix: str = "") -> str:
     first = prefix + datetime.fromtimestamp(now // 10**9, UTC).strftime("%Y%m%dT%H%M%SZ")
     names = chain((first,), (f"{first}-{number}" for number in count(2)))
     return next(name for name in names if states.snapshot(txn, volume_id, name) is None)
+
+
+Tree = TypeVar("Tree")  # COMPAT(0.4): programs may import this name.
