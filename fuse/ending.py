@@ -29,7 +29,6 @@ from dfs.errors import DfsError, FsError
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.survive.handoff_log import HandoffLog
-from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import FuseTransport
 from dfs.fuse.writeback import write_back
 from dfs.mounts.local_waits import move_on_at_expiry
@@ -37,6 +36,7 @@ from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.stop_order import waits_for_containers
 from dfs.mounts.upload_note import is_self_uploading
 from dfs.mountservice.holders import containers_with, containers_with_stack
+from dfs.system.linux import is_disconnected
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
 from dfs.system.shutdown_phase import (
     POLL,

@@ -55,13 +55,13 @@ from dfs.fuse.processes.prober import StatProber
 from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.protocol import InitFeature
 from dfs.fuse.survive.recovery import MountRecovery
-from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
 from dfs.fuse.upload_waits import showing_uploads
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.local_waits import sampled_deadline
 from dfs.system import linux
 from dfs.system.extras import extra_advice
+from dfs.system.linux import is_disconnected
 from dfs.system.memory.python_gc import freeze_startup_objects
 from dfs.system.progress import SoftTimeout
 from dfs.system.vfs.mountinfo import fuse_connection, has_block_device, mounts_at

@@ -4,12 +4,14 @@ All data comes from /proc and /sys. The mount itself is never accessed, because 
 stopped. Without root, only the user's own processes are visible.
 """
 
+import errno
 import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from dfs.system import linux
 from dfs.system.vfs.mountinfo import MountEntry, device_of_connection, mounts
 
 LINKS = {
@@ -130,9 +132,25 @@ def fuse_devices(pid: int) -> set[str]:
     found = set()
     for info in _entries(pid, "fdinfo"):
         number = re.search(rb"^fuse_connection:\s*(\d+)", _read(info), re.MULTILINE)
-        if number:
+        if number and not _has_ended(pid, int(info.name)):
             found.add(device_of_connection(int(number[1])))
     return found
+
+
+def _has_ended(pid: int, fd: int) -> bool:
+    """Whether a process's FUSE connection is known to have ended.
+
+    The process keeps the descriptor while it commits its last writes. The kernel still shows the
+    device number there, although it may have given that number to another mount.
+    """
+    try:
+        copy = linux.duplicate_descriptor(pid, fd)
+    except OSError as e:
+        return e.errno in (errno.ESRCH, errno.EBADF)
+    try:
+        return linux.is_disconnected(copy)
+    finally:
+        os.close(copy)
 
 
 def is_stopped(pid: int) -> bool:

@@ -8,6 +8,7 @@ standard library.
 import ctypes
 import errno
 import os
+import select
 
 TCP_NOTSENT_LOWAT = 25  # <linux/tcp.h>
 RWF_DONTCACHE = 128  # <linux/fs.h>
@@ -15,7 +16,7 @@ _PR_SET_CHILD_SUBREAPER, _PR_SET_IO_FLUSHER = 36, 57  # <linux/prctl.h>
 _SYNC_FILE_RANGE_WAIT_BEFORE = 1  # <linux/fs.h>
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
 _FSOPEN, _FSCONFIG, _FSMOUNT, _FSPICK = 430, 431, 432, 433
 _MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8  # <sys/mount.h>
 _FS_CLOEXEC, _FSCONFIG_SET_STRING, _FSCONFIG_CMD_CREATE = 1, 1, 6  # <linux/mount.h>
@@ -49,6 +50,22 @@ def pidfd_open(pid: int) -> int:
 def pidfd_send_signal(pidfd: int, signal: int) -> None:
     """Signal the process of a `pidfd_open` descriptor; raises `OSError` as `os.kill` does."""
     _syscall(_PIDFD_SEND_SIGNAL, pidfd, signal, 0, 0)
+
+
+def duplicate_descriptor(pid: int, fd: int) -> int:
+    """A copy of another process's descriptor; raises `OSError`, also without the right to trace."""
+    process = pidfd_open(pid)
+    try:
+        return _syscall(_PIDFD_GETFD, process, fd, 0)
+    finally:
+        os.close(process)
+
+
+def is_disconnected(device: int) -> bool:
+    """Whether the kernel has ended the connection of this /dev/fuse descriptor."""
+    poll = select.poll()
+    poll.register(device, 0)
+    return any(events & select.POLLERR for _, events in poll.poll(0))
 
 
 def become_subreaper() -> None:

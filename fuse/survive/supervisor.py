@@ -35,6 +35,7 @@ from dfs.block.memory import ReclaimProtection
 from dfs.errors import ConfigError
 from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.system import linux
+from dfs.system.linux import is_disconnected
 from dfs.system.memory.oom import OWN_CGROUP, GroupKillSwitch
 
 RESTART_TIMEOUT = 15.0  # seconds without a serving process, after which no further one is started
@@ -69,13 +70,6 @@ def command(arguments: list[str], *, resolved: bool = False) -> tuple[list[str],
     if not resolved:
         mountpoint = os.path.realpath(mountpoint)
     return [sys.executable, "-P", "-m", "dfs.fuse", *options, mountpoint], ready
-
-
-def is_disconnected(device: int) -> bool:
-    """Whether the kernel has ended the connection of this /dev/fuse descriptor."""
-    poll = select.poll()
-    poll.register(device, 0)
-    return any(events & select.POLLERR for _, events in poll.poll(0))
 
 
 def is_mounted(device: int, number: str, point: str, table: str) -> bool:

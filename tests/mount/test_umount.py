@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from dfs.mounts.mount_users import copies, users
+from dfs.mounts.mount_users import copies, fuse_devices, users
 from dfs.system import linux
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
@@ -198,3 +198,16 @@ def test_a_dead_mount_is_found_by_cluster_down(cluster, tmp_path):
     assert mounts_at(one) + mounts_at(two) == []
     one.rmdir()
     two.rmdir()
+
+
+@pytest.mark.needs("Linux 6.18")
+def test_a_process_that_outlives_its_mount_does_not_pass_for_the_next_one(tmp_path):
+    """The next mount gets the same device number, and `dfs umount --force` would end both."""
+    with open("/dev/fuse", "r+b", buffering=0) as device:
+        options = f"fd={device.fileno()},rootmode=40000,user_id=0,group_id=0"
+        linux.mount("test", tmp_path, "fuse", 0, options)
+        try:
+            assert fuse_devices(os.getpid()) == {linux.cached_device(tmp_path)}
+        finally:
+            linux.unmount(tmp_path)
+        assert fuse_devices(os.getpid()) == set()
