@@ -231,7 +231,7 @@ async def conflict_copy_in_a_directory_that_was_never_listed():
             await checkpoint(world, first)
         world.network.heal()
         await trio.sleep(8)
-        assert "saved as /lost+found/" in second.files.errors.report.summary(), "lost"
+        assert "/a/file (saved as /lost+found/" in second.files.errors.report.summary(), "lost"
 
 
 async def fetch_after_a_failover():

@@ -346,6 +346,8 @@ async def test_conflicts_are_listed_resolved_and_discarded(monkeypatch):
             await write(site, **dict.fromkeys(("cache", "f.txt", "g", long), site.name.encode()))
         await a.operate(control.synchronize, 30)
         info = await a.operate(Registry.find)
+        # The first call leaves references to the class in the caches of `typing`.
+        await find_conflicts(a.connect(), info.volume_id, 10)
         in_memory = count_instances(FileConflict)
         found = await find_conflicts(a.connect(), info.volume_id, 10)
         assert in_memory() < len(found)

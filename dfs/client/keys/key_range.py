@@ -1,6 +1,5 @@
 """The keys that a scan asks for, and their direction."""
 
-import os
 from typing import NamedTuple
 
 from dfs.client.kv import MAX_KEY, as_bytes
@@ -32,7 +31,7 @@ class KeyRange(NamedTuple):
                     f"the start {start!r:.60} is above the end {end!r:.60}: swap them, because the"
                     " start is the lower bound in either direction"
                 )
-            prefix = os.path.commonprefix((start, end)) or b""  # noqa: RUF071 - keys are no paths
+            prefix = _shared_prefix(start, end)
         return cls(prefix, start, end, bool(reverse))
 
     @property
@@ -72,3 +71,10 @@ def _checked(data: bytes, what: str) -> bytes:
     if len(data) > MAX_KEY:
         raise InvalidArgument(f"the {what} must be at most {MAX_KEY} bytes, not {len(data)}")
     return data
+
+
+def _shared_prefix(first: bytes, second: bytes) -> bytes:
+    for index, (one, other) in enumerate(zip(first, second, strict=False)):
+        if one != other:
+            return first[:index]
+    return first[: len(second)]

@@ -5,14 +5,7 @@ import posixpath
 
 UNKNOWN = "application/octet-stream"
 # Python's own table and not the machine's, so that gateways on different machines agree.
-_TYPES = mimetypes.MimeTypes().types_map[True] | {
-    ".js": "text/javascript",
-    ".md": "text/markdown",
-    ".mjs": "text/javascript",
-    ".webp": "image/webp",
-    ".woff": "font/woff",
-    ".woff2": "font/woff2",
-}
+_TYPES = mimetypes.MimeTypes().types_map[True]
 
 
 def guessed_headers(key: bytes) -> dict[str, str]:

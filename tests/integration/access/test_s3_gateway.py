@@ -292,7 +292,8 @@ def test_a_file_without_a_content_type_gets_one_that_cannot_run_scripts(s3, seou
         "a.CSS": ("text/css", None),
         "a.svg": ("image/svg+xml", "sandbox"),
         "a.html": ("text/html", "sandbox"),
-        "a.html.gz": ("application/octet-stream", None),
+        "a.html.gz": ("application/gzip", None),
+        "a.unknown": ("application/octet-stream", None),
     }
     with seoul.open(bucket) as volume:
         for name in expected:
