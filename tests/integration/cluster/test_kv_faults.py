@@ -466,5 +466,10 @@ def test_one_of_two_processes_with_the_same_id_stops(five):
         if original_stopped:
             wait_gone(five.pid("node5", "metadata"))
             replace(five, "node5", "node7", 1)
+        elif (copy / "life").read_bytes() != (data / "life").read_bytes():
+            # The twin took a boot number before a late peer refused it. If another peer has
+            # recorded that number, the original stops too, so it is replaced in any case.
+            five.kill("node5", ["metadata"])
+            replace(five, "node5", "node7", 1)
         load.wait_for_acks(100)
     load.check()
