@@ -482,7 +482,11 @@ def _remove(path: str) -> None:
 
 def _connect(path: str) -> sqlite3.Connection:
     db = open_database(path, isolation_level=None)
-    db.execute("PRAGMA journal_mode = WAL")
-    db.execute("PRAGMA synchronous = NORMAL")
-    db.execute(f"PRAGMA cache_size = -{CACHE}")
+    try:
+        db.execute("PRAGMA journal_mode = WAL")
+        db.execute("PRAGMA synchronous = NORMAL")
+        db.execute(f"PRAGMA cache_size = -{CACHE}")
+    except sqlite3.Error:
+        db.close()
+        raise
     return db
