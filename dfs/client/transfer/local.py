@@ -56,8 +56,8 @@ class LocalTree:
         `temporary` is the prefix of incomplete files. Messages spell the `operands` as given.
         """
         self._temporary = temporary
-        self._spellings = {os.path.realpath(path): path.rstrip(b"/") for path in operands}
-        self._tops = [os.path.join(os.path.realpath(top), b"")]
+        self._spellings = {real_path(path): path.rstrip(b"/") for path in operands}
+        self._tops = [os.path.join(real_path(top), b"")]
         self._new_links = ScratchSet[bytes](Scratch())  # the symbolic links made here
         self._swept = b""  # the last directory of `make_room`
         mounted = mounts()
@@ -79,14 +79,14 @@ class LocalTree:
         return self._mounts.get(entry.device)
 
     async def resolve(self, path: bytes) -> TreeEntry:
-        return _entry(os.path.realpath(path), os.stat(reachable(path)))
+        return _entry(real_path(path), os.stat(reachable(path)))
 
     def enter_link(self, link: TreeEntry) -> TreeEntry | None:
         """Return the directory behind a link, unless this tree has made a link on the way to it."""
         path = reachable(link.path)
         if not os.path.isdir(path) or self._crosses_new_link(path):
             return None
-        directory = _entry(os.path.realpath(path), os.stat(path))
+        directory = _entry(real_path(path), os.stat(path))
         self._tops.append(os.path.join(directory.path, b""))
         return directory
 
@@ -99,7 +99,7 @@ class LocalTree:
                 or self._crosses_new_link(os.path.join(above, os.readlink(step)))
             ):
                 return True
-            above = reachable(os.path.realpath(step))
+            above = reachable(real_path(step))
         return False
 
     def make_room(self, directory: TreeEntry) -> bool:
@@ -450,6 +450,21 @@ def reachable(path: bytes) -> bytes:
         if e.errno == errno.EACCES and b".." not in path.split(b"/"):
             return os.path.relpath(path)
     return path
+
+
+def real_path(path: bytes) -> bytes:
+    """As `os.path.realpath`, which leaves links unresolved if the way from `/` is barred."""
+    if path.startswith(b"/") or os.access(os.getcwdb(), os.X_OK, effective_ids=True):
+        return os.path.realpath(path)
+    try:
+        descriptor = os.open(path or b".", os.O_PATH)
+    except OSError:  # The caller meets the error itself, or creates the file.
+        parent, name = os.path.split(path.rstrip(b"/"))
+        return os.path.realpath(os.path.join(real_path(parent), name) if parent else path)
+    try:
+        return os.readlink(b"/proc/self/fd/%d" % descriptor)
+    finally:
+        os.close(descriptor)
 
 
 @contextlib.contextmanager
