@@ -14,7 +14,6 @@ import random
 import re
 import stat
 import subprocess
-import tempfile
 import time
 import urllib.request
 
@@ -199,7 +198,8 @@ def test_o_tmpfile_creates_a_file_that_can_be_linked(place):
     os.close(fd)
     assert (folder / "name").read_bytes() == b"content and more"
     assert stat.S_IMODE((folder / "name").stat().st_mode) == 0o640
-    with tempfile.TemporaryFile(dir=folder) as f:  # O_EXCL: never to be linked
+    never_linked = os.O_TMPFILE | os.O_RDWR | os.O_EXCL
+    with open(os.open(folder, never_linked), "r+b") as f:
         f.write(b"x" * 100_000)
         f.seek(0)
         assert f.read() == b"x" * 100_000

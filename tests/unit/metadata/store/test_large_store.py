@@ -1,5 +1,6 @@
 """What keeps a large store fast: packed indexes, their budget, nested merges and bounded pages."""
 
+import gc
 import tracemalloc
 from dataclasses import replace
 from itertools import product
@@ -38,6 +39,7 @@ def hashed_rows(count, seed=1):
 def test_index_of_hashes_takes_twelve_bytes_a_block():
     tracemalloc.start()
     index = TableIndex(sorted(hashed_rows(2000)), list(range(2001)))
+    gc.collect()  # This empties the interpreter's free lists.
     traced, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert 0.9 * traced < index.size < 12.5 * 2000
