@@ -44,7 +44,7 @@ from dfs.daemon.arrivals import ArrivalLog
 from dfs.disk import groupsync
 from dfs.errors import DfsError
 from dfs.metadata import blobs
-from dfs.metadata.gc import budget, counting, deleted_volumes, disk_survey, history
+from dfs.metadata.gc import budget, counting, deleted_volumes, disk_survey, history, skipping
 from dfs.metadata.gc import cycle as collecting
 from dfs.metadata.gc.counting import RootCounter
 from dfs.metadata.gc.cycle import GcCycle
@@ -88,7 +88,7 @@ _WAIT = (  # modules whose coroutines run in `fast_loop`
     *(diagnosis, gc_cycle, segmentfiles, segments, selector, touch, transfers, workers),
     *(disk_survey, history, lane, transfer),
 )
-_OPEN = (collecting, registry, rollback)  # modules that open sessions
+_OPEN = (collecting, registry, rollback, skipping)  # modules that open sessions
 _PATIENT = [  # older clients, which wait for each server until it answers or times out
     (selector, "HEAD_START", inf), (hedging, "STRAGGLER_TIMEOUT", inf),
     (touch, "REPLY_TIMEOUT", inf), (touch, "GRACE", inf),
