@@ -122,19 +122,19 @@ def _debian():
 
 def _wheels():
     lock = ROOT / "requirements.lock"
-    command = _download(".[s3,dashboard]", "-c", lock.name, python=conda_python.VERSION)
+    command = _download(".[s3,dashboard]", "-c", lock.name)
     return _cached("wheels", command, lock.read_text())
 
 
 def _wheels_of_releases():
     release = f"dfs[s3,dashboard] @ git+{ROOT.as_uri()}@{RELEASE_0_6}"
-    return _cached("release-wheels", _download(release, python="3.11"), "")
+    return _cached("release-wheels", _download(release, python="/usr/bin/python3"), "")
 
 
-def _download(*arguments, python):
+def _download(*arguments, python=sys.executable):
     tools = ["hatchling", "editables", "pip", "setuptools", "wheel"]
-    options = [f"--python-version={python}", "--only-binary=:all:", "--dest"]
-    return ["python", "-m", "pip", "download", "-q", *arguments, *tools, *options]
+    pip = ["python", "-m", "pip", f"--python={python}"]
+    return [*pip, "download", "-q", *arguments, *tools, "--only-binary=:all:", "--dest"]
 
 
 def _test_wheels():
