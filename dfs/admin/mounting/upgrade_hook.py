@@ -4,7 +4,8 @@
 .pth file calls `forward` at each start of Python there. The directory beside the copy has a link to
 an interpreter for each upgraded supervisor. All other processes are left alone.
 
-The copy runs without the rest of its release, so it imports only the standard library.
+The copy runs without the rest of its release, so it imports only the standard library. It must
+also run on Python 3.11, as the releases up to 0.6 do.
 """
 
 import os
