@@ -50,6 +50,8 @@ BOUNDED = {
     "*Locks._pids": "MAX_PIDS",
     "LockSurvey.pids": "MountLocks._pids",
     "_Grant": "REMEMBERED in GrantPaths",
+    "InodeRights": "the cache of _under_lease",
+    "StrayExtents._*": "CEILING and MAX_TAILS",
     "KnownPlaces._*": "MAX_DIRECTORIES",
     "ReplacedDirectories._changed": "MAX_CHANGED",
     "KernelWalks._checked": "MAX_CHECKED",
