@@ -64,6 +64,7 @@ def complete_standard_library():
     if not hasattr(os, "RWF_NOWAIT"):
         os.RWF_NOWAIT = RWF_NOWAIT
         os.preadv = preadv
+        os.pwritev = pwritev
     vars(os).setdefault("MFD_CLOEXEC", _MFD_CLOEXEC)
     vars(os).setdefault("memfd_create", _memfd_create)
     vars(os).setdefault("pidfd_open", pidfd_open)
