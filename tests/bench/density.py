@@ -21,6 +21,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from random import Random
 
+from dfs.admin.mounting import mount_points
 from dfs.client.opening import registry
 from dfs.mountservice.client import MountRequest
 from dfs.system.cgroup import MemoryCgroup
@@ -127,9 +128,7 @@ def report_streams(pod, targets, size):
     print(f"the slowest stream wrote {size} MiB in {writing:.1f} s and read in {reading:.1f} s")
 
 
-def measure(pod, service, args):
-    targets = [service.base / f"v{number}" for number in range(args.volumes)]
-
+def measure(pod, service, targets, args):
     async def create(connected):
         async with registry(connected) as volumes:
             for target in targets:
@@ -165,6 +164,9 @@ def main():
         tempfile.TemporaryDirectory(prefix="dfs-density-") as base,
         contextlib.ExitStack() as stack,
     ):
+        targets = [Path(base, f"v{number}") for number in range(args.volumes)]
+        for target in targets:  # The service makes its mount points immutable.
+            stack.callback(mount_points.release, target)
         pod = stack.enter_context(contextlib.closing(Pod(args.limit * MIB)))
         cluster = LocalCluster(base, args.nodes)
         stack.callback(cluster.destroy)
@@ -172,7 +174,7 @@ def main():
         cluster.env["MALLOC_ARENA_MAX"] = "2"  # as in the image
         service = stack.enter_context(contextlib.closing(Service(base, cluster)))
         service.start(*(["--memory", args.memory] if args.memory else []), prefix=pod.prefix)
-        measure(pod, service, args)
+        measure(pod, service, targets, args)
 
 
 if __name__ == "__main__":

@@ -51,6 +51,7 @@ BESIDE = "rivals.py --systems dfs --scale 0.02 --only synced_1m --costs --beside
         ("sustained.py --periods 1 --seconds 2 --size 1", r"\| 1 \| \d"),
         ("large_database.py --periods 1 --seconds 2 --scale 1", r"restored copy took \d"),
         ("aged_file.py --gib 1 --seed-mib 16 --pages 100", r"1 GiB, overwrite \| \d"),
+        ("density.py 2 --streams 1 --size 1 --settle 0 --seconds 1", r"idle again: .* PSS \d"),
         ("backup.py --mib 4 --files 10", r"receive.*\d"),
         ("sites.py --files 100 --changes 1 --idle 1 --mib 4", r"\| mirror \|.*MiB/s \| \d"),
     ],
