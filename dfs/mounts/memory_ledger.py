@@ -22,7 +22,7 @@ from dfs.system.cgroup import MemoryCgroup, machine_memory
 
 VARIABLE = "DFS_MEMORY_LEDGER"  # gives a mount process the ledger's path
 MAGIC, VERSION = b"dfsmemry", 1
-IDLE_MOUNT = 20 << 20  # bytes that the processes of a mount use without any cache
+IDLE_MOUNT = 26 << 20  # bytes that a mount's processes use without caches (tests/bench/density.py)
 SERVICE = 128 << 20  # bytes for the mount service and for the code that all mounts share
 _HEADER, _SLOT = Struct("<8sQQ"), Struct("<QQQ")
 _FLOCK = Struct("@hhqqi4x")  # struct flock

@@ -237,7 +237,7 @@ class TestUnderLoad:
             wait_for_image(session, "dfs:two")
             session.run("kubectl -n dfs delete pod -l app.kubernetes.io/name=csi-node")
             session.rollout("ds/csi-node")
-            count = "jsonpath={.spec.drivers[0].allocatable.count}=38"
+            count = "jsonpath={.spec.drivers[0].allocatable.count}=29"
             session.run(f"kubectl wait --for={count} csinode --all")
 
     def test_the_identity_is_backed_up_and_restored(self, session, load, tmp_path):

@@ -37,8 +37,8 @@ def stream(path):
 def test_a_stream_uses_only_what_others_leave_and_gives_it_back(shared_cluster, tmp_path):
     with contextlib.ExitStack() as stack:
         service = stack.enter_context(contextlib.closing(Service(tmp_path, shared_cluster)))
-        # Three quarters of 1024 MiB hold 38 idle mounts.
-        assert service.start("--memory", 1024).ask("max_volumes") == 38
+        # Three quarters of 1024 MiB hold 29 idle mounts.
+        assert service.start("--memory", 1024).ask("max_volumes") == 29
         shared_cluster.dfs("volume", "create", "budget")
         service.ask("attach", MountRequest("budget", str(tmp_path / "m"), exclusive=True), wait=120)
         service.end(signal.SIGKILL)

@@ -127,5 +127,5 @@ def test_the_format_is_stable_and_another_is_refused(mounts):
 
 
 def test_the_numbers_in_the_manual():
-    assert [max_volumes(gib << 30) for gib in (0, 1, 2, 4, 6)] == [1, 38, 76, 153, 230]
-    assert cache_budget(6 << 30, 200) == 1632 * MIB
+    assert [max_volumes(gib << 30) for gib in (0, 1, 2, 4, 6)] == [1, 29, 59, 118, 177]
+    assert cache_budget(6 << 30, 200) == 432 * MIB
