@@ -11,6 +11,7 @@ from dfs.metadata.journal.log import SEGMENT_BYTES
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.state import LOG_SHARE
 from tests.soak.levels import Reading
+from tests.soak.pools import unpooled_descriptors
 from tests.support.plugins.watchdog import family
 from tests.support.waiting import wait_until
 
@@ -19,26 +20,31 @@ WAL_BYTES = LOG_SHARE * STORE.memtable_bytes
 GONE = (FileNotFoundError, ProcessLookupError)
 
 
-def read_process(name, pid, cached=0, budget=0):
-    """The readings of a process that must be alive, and those of each of its descendants."""
+def read_process(name, pid, cached=0, budget=0, *, links=(), jobs=0):
+    """The readings of a process that must be alive, and those of each of its descendants.
+
+    `links` are the result of `pools.pooled_links`. The process may keep up to `jobs` children.
+    """
     _, *children = family(pid)
-    found = _read_one(name, pid, cached, budget) | {(name, "children"): Reading(len(children))}
+    found = _read_one(name, pid, links, cached, budget)
+    found[name, "children"] = Reading(len(children), len(children), jobs)
     for child in children:
         with contextlib.suppress(*GONE):  # Worker processes come and go.
-            found |= _read_one(f"{name}/{child}", child)
+            found |= _read_one(f"{name}/{child}", child, links)
     return found
 
 
-def _read_one(name, pid, cached=0, budget=0):
+def _read_one(name, pid, links, cached=0, budget=0):
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     status = {key: value.split() for key, _, value in (line.partition(":") for line in lines)}
     if "RssAnon" not in status:
         raise ProcessLookupError(f"{name} has exited")
     # Pages of mapped files are left out, because they follow the machine's memory pressure.
     memory = sum(int(status[key][0]) << 10 for key in ("RssAnon", "RssShmem", "VmSwap"))
+    _, *children = family(pid)
     return {
         (name, "memory"): Reading(memory, cached, budget),
-        (name, "descriptors"): Reading(len(os.listdir(f"/proc/{pid}/fd"))),
+        (name, "descriptors"): Reading(unpooled_descriptors(pid, links, children)),
         (name, "threads"): Reading(int(status["Threads"][0])),
     }
 

@@ -12,12 +12,12 @@ import pytest
 
 from dfs.admin.mounting.mounts import KEPT_LOGS
 from dfs.mounts.serving import servers_of, serving
-from tests.soak import readings
+from tests.soak import pools, readings
 from tests.soak.levels import MIB, WINDOWS, Reading, leaks, levels
 from tests.soak.workload import HOME, TIMEOUT, SoakWorkload
 from tests.support.census import leaked_objects
 from tests.support.clusters.localcluster import ROLES, ROOT, LocalCluster
-from tests.support.plugins.watchdog import SOAK_LIMIT
+from tests.support.plugins.watchdog import SOAK_LIMIT, family
 from tests.support.services import csidriver
 from tests.support.services.dashboardserver import DashboardServer
 from tests.support.services.s3gateway import GatewayProcess, add_user
@@ -95,12 +95,14 @@ class SoakRun:
 
         wait_until(all_answered, TIMEOUT, "all metadata nodes report their status")
         caches = {f"{node}-metadata": readings.store_caches(s) for node, s in statuses.items()}
+        links = pools.pooled_links({pid for root in self.pids.values() for pid in family(root)})
         for name, pid in self.pids.items():
-            found |= readings.read_process(name, pid, *caches.get(name, ()))
+            jobs = pools.JOB_PROCESSES if name in caches else 0
+            found |= readings.read_process(name, pid, *caches.get(name, ()), links=links, jobs=jobs)
         for node, status in statuses.items():
             url = f"http://{status['metrics']}/metrics"
             page = httpx.get(url, timeout=TIMEOUT, trust_env=False).raise_for_status().text
-            found[f"{node}-metadata", "metric series"] = Reading(page.count("\n"))
+            found[f"{node}-metadata", "metric series"] = Reading(pools.metric_series(page))
         tops = [*cluster.dir.glob("node*/*/"), cluster.dir / "log", cluster.dir / "run"]
         for top in (*tops, self.driver.mounts.secrets):
             found |= readings.read_directory(str(top.relative_to(self.base)), top)
