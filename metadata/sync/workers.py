@@ -1,6 +1,6 @@
 """The background workers that keep a node's data equal to that of its peers; see README.md.
 
-anti-entropy     each pair of replicas every 10 min; at once for a returned peer or a new map
+anti-entropy     each pair of replicas every 10 min; at once for a new map; twice for a returned peer
 hints            every 10 s, for targets that are up; 0 to 10 s after a target returns
 tombstones       every hour
 digests          builds missing digests at the start, and recomputes all once a week
@@ -15,6 +15,7 @@ or `BLOBS`, and `where` is (table, partition). A worker with unfinished work sho
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
+from math import inf
 
 import trio
 
@@ -46,6 +47,7 @@ JITTER = 10.0  # seconds within which a node that came back gets its hints
 _FIRST_BYTE = {REGISTERS: b"r", BLOBS: b"b"}  # of the keys of each table's rows
 CHECK = b"ndigestcheck"  # row: (format, when the last check ended, table, partition to go on with)
 RECHECK_DELAY = 45.0  # seconds until rows that were too young to compare are compared
+RETURN_LAG = 30.0  # seconds after a peer's return in which writes may still leave it out
 COMPARE_GRACE = 60.0  # seconds for the first exchange with a peer, before health warns
 PULL_RETRY_DELAY = 3.0  # seconds until partitions that could not be compared yet are tried again
 PULL_ATTEMPTS = (10.0, TIMEOUT)  # seconds; gossip notices a dead peer during the first attempt
@@ -98,6 +100,7 @@ class AntiEntropyWorker(SyncWorker):
         super().__init__(env, sync, interval, first=first)
         self._usual = interval
         self._urgent: dict[int, None] = {}  # an ordered set of the peers to visit first
+        self._returned_at = -inf  # when gossip last reported a peer as alive again
         self.total = ExchangeResult()
         self._uncompared: dict[int, float] = {}  # peer -> since when a complete exchange is due
 
@@ -115,7 +118,12 @@ class AntiEntropyWorker(SyncWorker):
         return any(since < due and self.sync.alive(p) for p, since in self._uncompared.items())
 
     def returned(self, node: int) -> None:
-        """Gossip says that a node is alive again: exchange with it at once."""
+        """Gossip says that a node is alive again: exchange with it at once, and again soon.
+
+        Writers notice the return later than gossip does, because their circuit breakers are still
+        open. The first exchange misses the blobs that they write meanwhile, and no hint has them.
+        """
+        self._returned_at = self._env.clock.monotonic()
         self._urgent[node] = None
         if node in self._uncompared:
             self._uncompared[node] = self._env.clock.monotonic()
@@ -143,6 +151,7 @@ class AntiEntropyWorker(SyncWorker):
         peers = sync.antientropy.peers(cluster)
         first = [*sync.hints.dirty(), *self._urgent]
         self._urgent.clear()
+        is_early = self._env.clock.monotonic() < self._returned_at + RETURN_LAG
         self._uncompared = {p: since for p, since in self._uncompared.items() if p in peers}
         order = [p for p in dict.fromkeys((*first, *peers)) if p in peers and sync.alive(p)]
         problems: list[str] = []
@@ -164,7 +173,8 @@ class AntiEntropyWorker(SyncWorker):
                 young = True
                 self._urgent[peer] = None
         # Rows that were too recent to compare are compared in a later run.
-        again = young or (not cluster.phase(METADATA) and any(p in self._uncompared for p in order))
+        is_incomplete = not cluster.phase(METADATA) and any(p in self._uncompared for p in order)
+        again = young or is_early or is_incomplete
         self._interval = min(RECHECK_DELAY, self._usual) if again else self._usual
         done = self.total
         self.progress = f"{done.pulled} pulled, {done.pushed} pushed in total"

@@ -278,3 +278,20 @@ async def test_a_node_catches_up_with_a_peer_whose_disk_is_full():
         assert (len(one.rows()), len(two.rows())) == (50, 25)
         assert "no space" in one.antientropy.last_error
         nursery.cancel_scope.cancel()
+
+
+async def test_a_returned_node_soon_gets_the_blobs_of_writers_that_still_left_it_out():
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery)
+        one, _, three = await cluster.start()
+        nursery.start_soon(one.antientropy.run)
+        await trio.sleep(200)
+        one.antientropy.returned(3)
+        await trio.sleep(5)  # The first exchange is over, but a circuit breaker is still open.
+        await one.sync.blobs.put([b"late"])
+        await trio.sleep(60)
+        assert b"b" + digest(b"late") in three.rows()
+        await one.sync.blobs.put([b"later"])
+        await trio.sleep(200)
+        assert b"b" + digest(b"later") not in three.rows(), "the usual interval applies again"
+        nursery.cancel_scope.cancel()
