@@ -1,6 +1,6 @@
 """The background workers that keep a node's data equal to that of its peers; see README.md.
 
-anti-entropy     each pair of replicas every 10 min; at once for a new map; twice for a returned peer
+anti-entropy     each pair of replicas every 10 min; at once for a returned peer or a new map
 hints            every 10 s, for targets that are up; 0 to 10 s after a target returns
 tombstones       every hour
 digests          builds missing digests at the start, and recomputes all once a week
