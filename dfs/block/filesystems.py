@@ -12,8 +12,8 @@ The other settings have these reasons:
   by itself.
 - The queue has 32 requests of up to 512 KiB and no write-back throttling, so that a small write
   does not wait behind a copy in the kernel (`device_queue.py`).
-- ext4 has neither `fast_commit` nor `data=journal`. They do not avoid the second flush of an append,
-  and they add flushes elsewhere.
+- ext4 has neither `fast_commit` nor `data=journal`. They do not avoid the second flush of an
+  append, and they add flushes elsewhere.
 - With `discard`, deleted files give their space back.
 - ext4 has no reserved blocks, so all users get the whole size. With `errors=remount-ro`, writing
   stops when the kernel finds damage.
