@@ -7,34 +7,32 @@ import signal
 from collections import Counter
 from pathlib import Path
 
+from dfs.daemon.job_pool import LARGE
 from dfs.metadata.journal.log import SEGMENT_BYTES
-from dfs.metadata.store.options import LsmOptions
-from dfs.metadata.store.state import LOG_SHARE
 from tests.soak.levels import Reading
 from tests.soak.pools import unpooled_descriptors
 from tests.support.plugins.watchdog import family
 from tests.support.waiting import wait_until
 
-STORE = LsmOptions()
-WAL_BYTES = LOG_SHARE * STORE.memtable_bytes
 GONE = (FileNotFoundError, ProcessLookupError)
 
 
-def read_process(name, pid, cached=0, budget=0, *, links=(), jobs=0):
+def read_process(name, pid, *, links=(), jobs=0):
     """The readings of a process that must be alive, and those of each of its descendants.
 
     `links` are the result of `pools.pooled_links`. The process may keep up to `jobs` children.
+    Their memory counts only above the size at which the pool replaces them.
     """
     _, *children = family(pid)
-    found = _read_one(name, pid, links, cached, budget)
+    found = _read_one(name, pid, links)
     found[name, "children"] = Reading(len(children), len(children), jobs)
     for child in children:
         with contextlib.suppress(*GONE):  # Worker processes come and go.
-            found |= _read_one(f"{name}/{child}", child, links)
+            found |= _read_one(f"{name}/{child}", child, links, LARGE if jobs else 0)
     return found
 
 
-def _read_one(name, pid, links, cached=0, budget=0):
+def _read_one(name, pid, links, budget=0):
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     status = {key: value.split() for key, _, value in (line.partition(":") for line in lines)}
     if "RssAnon" not in status:
@@ -43,20 +41,14 @@ def _read_one(name, pid, links, cached=0, budget=0):
     memory = sum(int(status[key][0]) << 10 for key in ("RssAnon", "RssShmem", "VmSwap"))
     _, *children = family(pid)
     return {
-        (name, "memory"): Reading(memory, cached, budget),
+        (name, "memory"): Reading(memory, memory, budget),
         (name, "descriptors"): Reading(unpooled_descriptors(pid, links, children)),
         (name, "threads"): Reading(int(status["Threads"][0])),
     }
 
 
-def store_caches(status):
-    """The size and the budget of the caches in the status of a metadata node."""
-    used = status["store"]["cache_bytes"] + status["store"]["memtable_bytes"]
-    return used, STORE.cache_bytes + 2 * STORE.memtable_bytes
-
-
 def read_directory(name, top, kept_logs=0):
-    """The files and allocated bytes, without the log segments that a metadata node is filling."""
+    """The files and allocated bytes, without the journal segment that a metadata node is filling."""
     sizes, files = Counter(), Counter()
     for directory, _, names in os.walk(top):
         for file in names:
@@ -65,7 +57,7 @@ def read_directory(name, top, kept_logs=0):
                 kind = "journal" if path.parent.name == "journals" else path.suffix
                 sizes[kind] += path.lstat().st_blocks * 512
                 files[kind] += 1
-    filling = min(sizes["journal"], SEGMENT_BYTES) + min(sizes[".wal"], WAL_BYTES)
+    filling = min(sizes["journal"], SEGMENT_BYTES)
     return {
         (name, "disk"): Reading(sizes.total() - filling),
         (name, "files"): Reading(files.total(), files[".log"], kept_logs),

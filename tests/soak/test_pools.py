@@ -3,8 +3,13 @@
 import contextlib
 import os
 import socket
+import subprocess
+import sys
 
+from dfs.daemon.job_pool import LARGE
 from tests.soak import pools
+from tests.soak.levels import MIB, WINDOWS, floors
+from tests.soak.readings import read_process
 
 
 def descriptors():
@@ -46,3 +51,18 @@ def test_only_the_series_of_declared_methods_are_merged():
     assert pools.metric_series(page + 'calls{method="chunk.put"} 2\n') == 1
     assert pools.metric_series(page + 'calls{method="unknown"} 2\n') == 2
     assert pools.metric_series(page + 'calls{method="chunk.get",volume="v"} 2\n') == 2
+
+
+def test_the_memory_of_a_job_process_counts_above_the_limit_of_its_pool():
+    def counted(mib, jobs):
+        program = f"kept = b'x' * ({mib} << 20); print(flush=True); input()"
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen([sys.executable, "-c", program], **pipes) as child:
+            child.stdout.readline()
+            reading = read_process("node", os.getpid(), jobs=jobs)[f"node/{child.pid}", "memory"]
+            child.communicate(b"\n")
+        return floors([reading] * WINDOWS)[0] // MIB
+
+    assert counted(mib=20, jobs=0) >= 20
+    assert counted(mib=20, jobs=1) == 0
+    assert counted(mib=LARGE // MIB + 20, jobs=1) >= 20

@@ -94,11 +94,10 @@ class SoakRun:
             return len(statuses) == len(cluster.nodes)
 
         wait_until(all_answered, TIMEOUT, "all metadata nodes report their status")
-        caches = {f"{node}-metadata": readings.store_caches(s) for node, s in statuses.items()}
         links = pools.pooled_links({pid for root in self.pids.values() for pid in family(root)})
         for name, pid in self.pids.items():
-            jobs = pools.JOB_PROCESSES if name in caches else 0
-            found |= readings.read_process(name, pid, *caches.get(name, ()), links=links, jobs=jobs)
+            jobs = pools.JOB_PROCESSES if name.endswith("-metadata") else 0
+            found |= readings.read_process(name, pid, links=links, jobs=jobs)
         for node, status in statuses.items():
             url = f"http://{status['metrics']}/metrics"
             page = httpx.get(url, timeout=TIMEOUT, trust_env=False).raise_for_status().text

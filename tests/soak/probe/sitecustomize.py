@@ -14,6 +14,10 @@ from importlib.machinery import SourceFileLoader
 LIMITS = {
     "dfs.volume.view": ("WINDOW", 5000),
     "dfs.client.history.pool": ("NODES", 2 << 20),
+    "dfs.metadata.store.options": (
+        "LsmOptions",
+        {"memtable_bytes": 512 << 10, "cache_bytes": 512 << 10},
+    ),
     "dfs.metadata.digests": ("PartitionDigests", {"cache_bytes": 256 << 10}),
     "dfs.chunkserver.store.segments": ("ChunkStoreOptions", {"least_dead": 512 << 10}),
 }
