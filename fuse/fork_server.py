@@ -6,6 +6,7 @@ exits with the service.  `dfs.mountservice.forking` starts it and describes the 
 
 import codecs
 import contextlib
+import importlib
 import json
 import os
 import signal
@@ -15,6 +16,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from dfs.chunks.sealing import KEY_SIZE, Sealer
 from dfs.errors import DfsError
 from dfs.fuse import program
 from dfs.fuse.arguments import parse
@@ -30,6 +32,8 @@ def _warm_up() -> None:
     """Build what libraries build at their first use, so that the mounts share that too."""
     codecs.lookup("idna")
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    importlib.import_module("dfs.client.encryption")
+    Sealer(bytes(KEY_SIZE)).seal(0, b"", compressed=False)
     parse(["--cluster", "file", "--volume=name", "--survive", "--exclusive", "/"])
 
 

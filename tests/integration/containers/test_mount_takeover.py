@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import signal
 from pathlib import Path
 from random import Random
@@ -21,6 +22,7 @@ from dfs.system.command_line import command_line
 from dfs.system.progress import with_descendants
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import free_ports, wait_gone
+from tests.support.clusters.meteredmount import write_synced
 from tests.support.hosts import volume_container
 from tests.support.services.service_containers import TIMEOUT, in_use
 from tests.support.services.service_containers import container as container
@@ -182,6 +184,26 @@ def test_mounts_share_memory_and_outlive_the_fork_server_and_the_service(contain
         wait_gone(listener)
         wait_until(service.answers, TIMEOUT, service.log)
     assert servers_of(supervisor) == [server]
+
+
+def test_an_encrypted_mount_loads_no_extension_module_of_its_own(container, shared_cluster, monkeypatch):
+    """Each mount would have its own copy of the module's data, beyond `IDLE_MOUNT`."""
+
+    def modules(pid):
+        maps = Path(f"/proc/{pid}/maps").read_text()
+        return set(re.findall(r"/\S+\.(?:abi3|cpython)\S*\.so", maps))
+
+    service = container().begin().wait_ready()
+    key, target = service.base / "key", service.base / "sealed"
+    key.write_bytes(b"a long secret for this test")
+    key.chmod(0o600)
+    monkeypatch.setitem(shared_cluster.env, "DFS_KEY_FILE", str(key))
+    shared_cluster.dfs("volume", "create", "--encrypt", "sealed")
+    service.ask("attach", MountRequest("sealed", str(target), key=key.read_bytes()), wait=TIMEOUT)
+    write_synced(target / "file", bytes(range(256)) * 1000)
+    supervisor = service.holder(target)
+    (server,) = servers_of(supervisor)
+    assert modules(server) - modules(parent_of(supervisor)) == set()
 
 
 def test_a_mount_that_could_not_be_opened_again_is_not_interrupted(container, shared_cluster):
