@@ -153,6 +153,12 @@ def _has_ended(pid: int, fd: int) -> bool:
         os.close(copy)
 
 
+def start_time(pid: int) -> float:
+    """Return the start time of a process, in seconds since boot. Raises `OSError`."""
+    after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2]
+    return int(after_name.split()[19]) / os.sysconf("SC_CLK_TCK")  # field 22 in proc(5)
+
+
 def is_stopped(pid: int) -> bool:
     """Whether a process was stopped by a signal or a debugger."""
     return _read(Path(f"/proc/{pid}/stat")).rpartition(b")")[2].split()[:1] in ([b"T"], [b"t"])

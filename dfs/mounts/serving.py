@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from dfs.mounts.fence_note import MountFence, read_fence
-from dfs.mounts.mount_users import namespace_of, pids
+from dfs.mounts.mount_users import fuse_devices, namespace_of, pids, start_time
 from dfs.system.command_line import command_line
-from dfs.system.vfs.mountinfo import KIND, mounts, mounts_at
+from dfs.system.vfs.mountinfo import KIND, MountEntry, mounts, mounts_at
 
 
 def mount_point(pid: int) -> str | None:
@@ -24,6 +24,36 @@ def mount_point(pid: int) -> str | None:
 def serving(path: Path) -> list[int]:
     """Return the mount processes for a canonical path, including those of detached mounts."""
     return [pid for pid in pids() if mount_point(pid) == str(path)]
+
+
+def mount_servers(mount: MountEntry) -> list[int]:
+    """Return the process that serves a mount, or all candidates if the kernel does not say.
+
+    There are several candidates if an earlier mount at the same path was detached while in use.
+    """
+    at_point = {pid: fuse_devices(pid) for pid in serving(Path(mount.point))}
+    if found := [pid for pid, devices in at_point.items() if mount.device in devices]:
+        return found
+    # The process has another path if this is a bind mount, or if the mount was moved.
+    ours = [pid for pid in pids() if mount_point(pid) is not None]
+    if found := [pid for pid in ours if mount.device in fuse_devices(pid)]:
+        return found
+    fences = fenced_processes(Path(mount.point))
+    replaced = {pid for pid, fence in fences.items() if fence.device != mount.device}
+    return [pid for pid, devices in at_point.items() if not devices and pid not in replaced]
+
+
+def visible_server(path: Path) -> int | None:
+    """Return the process of the visible mount at a canonical path.
+
+    Of several candidates, that is the youngest, because the others had to be detached first.
+    """
+    started: dict[int, float] = {}
+    for mount in mounts_at(path)[-1:]:
+        for pid in mount_servers(mount):
+            with contextlib.suppress(OSError):  # The process has ended.
+                started[pid] = start_time(pid)
+    return max(started, key=started.__getitem__, default=None)
 
 
 def devices_served_elsewhere(point: str) -> set[str]:

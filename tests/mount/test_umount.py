@@ -12,6 +12,7 @@ import sys
 import pytest
 
 from dfs.mounts.mount_users import copies, fuse_devices, users
+from dfs.mounts.serving import servers_of, serving, visible_server
 from dfs.system import linux
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
@@ -211,3 +212,42 @@ def test_a_process_that_outlives_its_mount_does_not_pass_for_the_next_one(tmp_pa
         finally:
             linux.unmount(tmp_path)
         assert fuse_devices(os.getpid()) == set()
+
+
+@contextlib.contextmanager
+def mounted_twice(sides, volume, *options):
+    """Yield a path, the process of a mount that was detached there while in use, and the next."""
+    where = sides.mount(volume, *options)
+    (detached,) = serving(where)
+    with (where / "held").open("wb", buffering=0) as file:
+        sides.cluster.dfs("umount", "--lazy", where)
+        sides.cluster.mount(volume, where, *options)
+        (visible,) = set(serving(where)) - {detached}
+        yield where, detached, visible
+        file.write(b"The detached mount still works.")
+        os.fsync(file)
+    wait_gone(detached, 30)
+
+
+@pytest.mark.kernel_transport("needs --survive")
+@pytest.mark.full
+def test_an_upgrade_replaces_the_process_of_the_visible_mount(sides, monkeypatch):
+    with mounted_twice(sides, "upgraded-twice", "--survive") as (where, detached, visible):
+        of_detached, of_visible = servers_of(detached), servers_of(visible)
+        sides.cluster.dfs("mount", "--upgrade", "upgraded-twice", where)
+        assert servers_of(detached) == of_detached
+        assert servers_of(visible) != of_visible
+        monkeypatch.setattr("dfs.mounts.serving.fuse_devices", lambda _: set())  # an old kernel
+        assert visible_server(where) == visible
+
+
+@pytest.mark.needs("Linux 6.18")
+@pytest.mark.full
+def test_the_unmount_of_a_dead_mount_spares_an_earlier_mount_of_its_path(sides):
+    with mounted_twice(sides, "dead-successor") as (where, _, visible):
+        os.kill(visible, signal.SIGKILL)
+        wait_gone(visible)
+        refused = sides.cluster.dfs("mount", "dead-successor", where, check=False)
+        assert "holds a dead mount" in refused.stderr
+        sides.cluster.dfs("umount", "--force", where)
+        assert mounts_at(where) == []

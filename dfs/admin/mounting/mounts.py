@@ -28,7 +28,14 @@ from dfs.block.stack import served_path, stack_at, stack_over
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
 from dfs.mounts.local_daemons import LocalDaemons, uses_cluster
 from dfs.mounts.mount_users import namespace_of, pids
-from dfs.mounts.serving import fence_at, fenced_processes, mount_point, servers_of, serving
+from dfs.mounts.serving import (
+    fence_at,
+    fenced_processes,
+    mount_point,
+    mount_servers,
+    servers_of,
+    visible_server,
+)
 from dfs.system.command_line import command_line
 from dfs.system.durable import errors_named
 from dfs.system.progress import ProgressDeadline, SoftTimeout, with_descendants
@@ -175,13 +182,12 @@ def upgrade_mount(where: Path) -> None:
     `DfsError`.
     """
     path = served_path(canonical(where))
-    fenced = fenced_processes(path)
     if fence := fence_at(path):
         raise ConfigError(
             f"{path} is fenced: replace it with `dfs mount` without --upgrade; {fence.reason}"
         )
-    supervisor = next((pid for pid in serving(path) if pid not in fenced), 0)
-    servers = servers_of(supervisor)
+    supervisor = visible_server(path)
+    servers = servers_of(supervisor) if supervisor else []
     if not supervisor or b"--survive" not in command_line(supervisor) or not servers:
         raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
     undo_handover = hand_over(supervisor)
@@ -224,7 +230,7 @@ def check_mount_point(where: Path) -> Path:
         return path
     mounted = mounts_at(path)
     if mounted:
-        if not serving(path) and is_dead(path):
+        if not mount_servers(mounted[-1]) and is_dead(path):
             raise ConfigError(
                 f"{path} holds a dead mount whose process has ended: `dfs umount {path}` removes it"
             )

@@ -37,7 +37,6 @@ from dfs.mounts.mount_users import (
     MountCopy,
     copies,
     describe_process,
-    fuse_devices,
     is_stopped,
     namespace_of,
     pids,
@@ -47,8 +46,8 @@ from dfs.mounts.mount_users import (
 from dfs.mounts.serving import (
     devices_served_by,
     fence_at,
-    fenced_processes,
     mount_point,
+    mount_servers,
     servers_of,
     serving,
 )
@@ -85,7 +84,7 @@ def unmount(path: Path, *, lazy: bool = False, force: bool = False) -> None:
         _unmount_stack(stack, mounts_at(path)[-1], lazy=lazy, force=force)
         return
     mount = _volume_mount(path)
-    servers = _servers(mount)
+    servers = mount_servers(mount)
     if fence := fence_at(path):
         _unmount_fenced(mount, servers, fence.reason, lazy=lazy, force=force)
     logs = [log for log in map(_log, servers) if log is not None]
@@ -112,7 +111,7 @@ def _unmount_stack(stack: BlockStack, target: MountEntry, *, lazy: bool, force: 
         _remove_failed_stack(stack, target, lazy=lazy or force)
         raise DfsError(f"{path} is unmounted, but {_FAILED_DEVICE}")
     image = stack.image_mount()
-    servers = [] if image is None else _servers(image)
+    servers = [] if image is None else mount_servers(image)
     with _collecting_losses(servers) as errors:
         if force and image is not None:
             _terminate(image, servers)  # The mount process first writes out the target.
@@ -310,20 +309,6 @@ def _volume_mount(path: Path) -> MountEntry:
             f"{path}`"
         )
     return mounted[-1]
-
-
-def _servers(mount: MountEntry) -> list[int]:
-    """Return the process that serves a mount, or all candidates if the kernel does not say.
-
-    There are several candidates if an earlier mount at the same path was detached while in use.
-    """
-    ours = {pid: point for pid in pids() if (point := mount_point(pid)) is not None}
-    found = [pid for pid in ours if mount.device in fuse_devices(pid)]
-    if found:
-        return found
-    fences = fenced_processes(Path(mount.point))
-    replaced = {pid for pid, fence in fences.items() if fence.device != mount.device}
-    return [pid for pid, point in ours.items() if point == mount.point and pid not in replaced]
 
 
 def _terminate(mount: MountEntry, servers: list[int]) -> None:

@@ -13,6 +13,7 @@ import trio
 
 from dfs.errors import DfsError
 from dfs.mounts.local_daemons import LocalDaemons
+from dfs.mounts.mount_users import start_time
 from dfs.mounts.serving import fenced_processes, serving
 from dfs.mounts.stop_order import END_NOW
 from dfs.mounts.upload_note import is_uploading
@@ -42,7 +43,7 @@ class MountProcess:
     def __init__(self, pid: int) -> None:
         """Raises `OSError` if it has ended."""
         self.pid = pid
-        self._start_time = _start_time(pid)
+        self._start_time = start_time(pid)
         self._descriptor = linux.pidfd_open(pid)
 
     @property
@@ -99,9 +100,3 @@ def end_fenced(target: str, devices: Container[str]) -> None:
         if fence.device in devices:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, END_NOW)
-
-
-def _start_time(pid: int) -> float:
-    """Return the start time of a process, in seconds since boot."""
-    after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2]
-    return int(after_name.split()[19]) / os.sysconf("SC_CLK_TCK")  # field 22 in proc(5)

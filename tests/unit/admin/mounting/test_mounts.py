@@ -172,7 +172,7 @@ def test_a_failed_upgrade_leaves_the_supervisor_with_its_own_installation(tmp_pa
             return os.fsdecode(supervisor.stdout.readline()).strip()
 
         supervisor.stdout.readline()
-        monkeypatch.setattr(mounts, "serving", lambda _: [supervisor.pid])
+        monkeypatch.setattr(mounts, "visible_server", lambda _: supervisor.pid)
         monkeypatch.setattr(mounts, "servers_of", lambda _: [1])
         with pytest.raises(DfsError, match="no new process took over"):
             mounts.upgrade_mount(tmp_path)
