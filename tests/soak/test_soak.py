@@ -28,6 +28,7 @@ pytestmark = [pytest.mark.mount, pytest.mark.slow]
 SECONDS = int(os.environ.get("DFS_SOAK_SECONDS", "3600"))
 CORES = float(os.environ.get("DFS_SOAK_CORES", "0.25"))
 MAX_PAUSE = 30  # seconds, so that the gateway keeps its session
+WARM_UP = SECONDS / 3  # Some tables fill with time, and not with cycles.
 CENSUSES = max(4, SECONDS // 300)
 STRIDE = 2  # cycles between censuses; odd and even cycles differ
 
@@ -126,6 +127,9 @@ def test_every_process_levels_off(tmp_path, request):
             for what, counts in leaked_objects([c[name] for c in censuses]).items()
         }
         print("leaked objects:", *objects.items(), sep="\n  ", flush=True)
+        while run.elapsed() < WARM_UP:
+            run.paced_cycle()
+            run.sample()
         while run.elapsed() < SECONDS or len(samples) < WINDOWS:
             run.paced_cycle()
             samples.append(run.sample())
