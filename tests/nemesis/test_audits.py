@@ -13,7 +13,7 @@ from dfs.cluster.map import CHUNK
 from tests.nemesis import volumes
 from tests.nemesis.audit import Auditor
 from tests.nemesis.checks import safety
-from tests.nemesis.history import Kind, Ledger, read_history
+from tests.nemesis.history import Kind, Ledger, acknowledged, read_history
 from tests.nemesis.nodes import OPERATOR, SupervisedCluster
 from tests.nemesis.plan import Plan
 from tests.nemesis.programs import keys, objects, postgres, repository, service
@@ -172,3 +172,11 @@ def test_the_audit_waits_for_the_catch_up_and_reports_one_that_never_comes(place
         Auditor(cluster, place.ledger, timeout=1).check_copies("replicated")
         assert "node1 lacks" in reported(place)
         assert "2 of 3 good replicas" in reported(place)
+
+
+def test_a_branch_that_cannot_be_looked_up_is_not_recorded_as_missing(tmp_path):
+    """A name that is too long stands for the EIO of a mount that is cut off."""
+    (tmp_path / repository.BARE / "refs/heads").mkdir(parents=True)
+    with pytest.raises(OSError, match="too long"):
+        repository._read_branch(Ledger(tmp_path, "c1"), tmp_path, "x" * 300)
+    assert acknowledged(read_history(tmp_path), Kind.READ) == []

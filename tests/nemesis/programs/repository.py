@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from dfs.system.vfs import pathcheck
 from tests.nemesis.history import Kind, Ledger, Operation, acknowledged, read_history
 from tests.nemesis.programs.workplace import SHARERS, Rounds, Workplace, sync_directory
 from tests.support.rig.commands import run
@@ -39,7 +40,7 @@ def push(place: Workplace) -> Rounds:
 def _read_branch(ledger: Ledger, root: Path, branch: str) -> Operation:
     head = root / BARE / "refs/heads" / branch
     with ledger.record("git", Kind.READ, branch) as read:
-        read.value = head.read_text().strip() if head.exists() else None
+        read.value = head.read_text().strip() if pathcheck.exists(head) else None
         head.parent.stat()  # If the mount has ended, a missing file means nothing.
     return read
 
