@@ -19,7 +19,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -86,12 +86,17 @@ def read(path, blocks):
 
 
 def cpu_seconds(system):
-    ticks = 0
+    """The CPU time of each process.  A sum would fall when an idle job process ends."""
+    ticks = Counter()
     for pid in system.pids():
         with contextlib.suppress(FileNotFoundError):  # a killed server
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-            ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
+            ticks[pid] = int(fields[11]) + int(fields[12])
+    return Counter({pid: count / os.sysconf("SC_CLK_TCK") for pid, count in ticks.items()})
+
+
+def disk_usage(system):
+    return int(shell(f"du -scB1 {system.base}/{system.data}").split()[-2])
 
 
 def stored_files(system):
@@ -112,9 +117,10 @@ def measure(system, work, name, blocks):
     evict(system)
     cpu, began = cpu_seconds(system), time.perf_counter()
     work(where / name, blocks)
-    result = blocks / (time.perf_counter() - began), (cpu_seconds(system) - cpu) * 1024 / blocks
+    elapsed = time.perf_counter() - began
+    spent = (cpu_seconds(system) - cpu).total()
     system.umount(where)
-    return result
+    return blocks / elapsed, spent * 1024 / blocks
 
 
 def compare(systems, runs, blocks):
@@ -130,9 +136,10 @@ def compare(systems, runs, blocks):
 
     yield ["MiB/s (CPU seconds per GiB)", *systems]
     yield ["---"] * (1 + len(systems))
+    empty = {name: disk_usage(system) for name, system in systems.items()}  # such as a reserve
     yield row("write and fsync", write)
     yield row("read", read)
-    used = [int(shell(f"du -scB1 {s.base}/{s.data}").split()[-2]) for s in systems.values()]
+    used = [disk_usage(system) - empty[name] for name, system in systems.items()]
     for pid in [system.server_pid(number) for system in systems.values() for number in KILLED]:
         os.kill(pid, signal.SIGKILL)
         wait_gone(pid)
