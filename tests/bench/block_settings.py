@@ -39,6 +39,7 @@ from workload import MIB, put, source_files
 from dfs.block.filesystems import FILE_SYSTEMS, SECTOR_SIZE
 from dfs.block.formatting import mkfs_command
 from dfs.block.stack import stack_at
+from dfs.block.upper import kept_closed
 from dfs.volume.block import IMAGE
 from tests.support.clusters.localcluster import end_in_order
 from tests.support.hosts.kernelcaches import sync_mount
@@ -190,9 +191,15 @@ def mounted(system, volume, *flags):
         shell(system.umount_command(client, where))
 
 
+def unmount(block_stack, where):
+    with kept_closed(block_stack, gives_up=lambda: False):  # A trim would keep it busy.
+        shell(f"umount {where}")
+
+
 @contextlib.contextmanager
-def formatted(device, variant, where, measure):
+def formatted(block_stack, variant, where, measure):
     """Mount a new file system.  The settings of a queue outlast its file, so they are restored."""
+    device = block_stack.loop
     fs_type, *names = variant.split("+")
     changes = [CHANGES[name] for name in names]
     product = FILE_SYSTEMS[fs_type]
@@ -210,7 +217,7 @@ def formatted(device, variant, where, measure):
         with measure(1):
             shell(" ".join(mkfs))
             shell(f"mount -t {fs_type} -o {','.join(filter(None, options))} {device.path} {where}")
-            stack.callback(shell, f"umount {where}")
+            stack.callback(unmount, block_stack, where)
         yield
 
 
@@ -232,7 +239,7 @@ def compare(system, args):
         where = Path(tempfile.mkdtemp(dir=system.base))
         for variant in (name for name in args.variants if name != "files"):
             measure_mkfs = partial(measure, "block", f"{variant}: mkfs")
-            with formatted(stack.loop, variant, where, measure_mkfs):
+            with formatted(stack, variant, where, measure_mkfs):
                 run("block", variant, Workloads(where, args.syncs, image))
 
 
