@@ -186,7 +186,9 @@ def test_mounts_share_memory_and_outlive_the_fork_server_and_the_service(contain
     assert servers_of(supervisor) == [server]
 
 
-def test_an_encrypted_mount_loads_no_extension_module_of_its_own(container, shared_cluster, monkeypatch):
+def test_an_encrypted_mount_loads_no_extension_module_of_its_own(
+    container, shared_cluster, monkeypatch
+):
     """Each mount would have its own copy of the module's data, beyond `IDLE_MOUNT`."""
 
     def modules(pid):
