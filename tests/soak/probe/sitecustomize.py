@@ -18,6 +18,7 @@ LIMITS = {
         "LsmOptions",
         {"memtable_bytes": 512 << 10, "cache_bytes": 512 << 10},
     ),
+    "dfs.dashboard.charts": ("SPANS", {"5m": 300, "15m": 900}),
     "dfs.metadata.digests": ("PartitionDigests", {"cache_bytes": 256 << 10}),
     "dfs.chunkserver.store.segments": ("ChunkStoreOptions", {"least_dead": 512 << 10}),
 }
@@ -29,7 +30,7 @@ def _load(loader, module, execute=SourceFileLoader.exec_module):
     if module.__name__ in LIMITS:
         name, limit = LIMITS[module.__name__]
         old = getattr(module, name)
-        if isinstance(limit, dict):
+        if isinstance(old, type):
             old.__init__ = partialmethod(old.__init__, **limit)
         else:
             setattr(module, name, limit)
