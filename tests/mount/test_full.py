@@ -172,10 +172,14 @@ def test_dead_space_is_freed_in_a_full_cluster(small, mounted):
         hole = "--offset", str(start), "--length", str(4 * MIB - 4096)
         subprocess.run(["fallocate", "--punch-hole", *hole, where / "image"], check=True)
 
-    def dead_bytes():
-        return json.loads(small.cluster.dfs("volume", "info", "--json", name).stdout)["dead_bytes"]
+    def is_cleaned():
+        info = json.loads(small.cluster.dfs("volume", "info", "--json", name).stdout)
+        if info["dead_bytes"] is None:  # The command documents this for a failed query.
+            print(info["space_error"])
+            return False
+        return info["dead_bytes"] < 28 * MIB
 
-    wait_until(lambda: dead_bytes() < 28 * MIB, 90, "the mount has copied the live pages")
+    wait_until(is_cleaned, 90, "the mount has copied the live pages")
     assert content(where / "image")[4 * MIB : 4 * MIB + 4096] == data[4 * MIB : 4 * MIB + 4096]
 
 
