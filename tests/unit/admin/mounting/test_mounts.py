@@ -14,7 +14,14 @@ import pytest
 from dfs.admin.local import ClusterDir
 from dfs.admin.mounting import mounts, unmount
 from dfs.errors import ConfigError, DfsError
+from dfs.mounts import serving
 from dfs.system.vfs.mountinfo import MountEntry as Mounted
+
+
+def show_processes(monkeypatch, pids, mount_point):
+    for module in (unmount, serving):
+        monkeypatch.setattr(module, "pids", lambda: pids)
+        monkeypatch.setattr(module, "mount_point", mount_point)
 
 
 class Mount:
@@ -37,8 +44,7 @@ class Mount:
         )
         umount.chmod(0o755)
         monkeypatch.setenv("PATH", str(path), prepend=":")
-        monkeypatch.setattr(unmount, "pids", lambda: [self.process.pid])
-        monkeypatch.setattr(unmount, "mount_point", self.mount_point)
+        show_processes(monkeypatch, [self.process.pid], self.mount_point)
         monkeypatch.setattr(unmount, "canonical", lambda path: path)
         monkeypatch.setattr(unmount, "mounts_at", lambda _: [self.mounted])
 
@@ -122,9 +128,8 @@ def test_a_foreign_mount_is_named_and_left_alone(monkeypatch):
 
 def test_a_previously_detached_mount_is_not_waited_for(mount, monkeypatch):
     m = mount("")
-    monkeypatch.setattr(unmount, "pids", lambda: [1, m.process.pid])
-    monkeypatch.setattr(
-        unmount, "mount_point", lambda pid: str(m.path) if pid == 1 else m.mount_point(pid)
+    show_processes(
+        monkeypatch, [1, m.process.pid], lambda pid: str(m.path) if pid == 1 else m.mount_point(pid)
     )
     unmount.unmount(m.path)
 
