@@ -31,28 +31,29 @@ def mount_servers(mount: MountEntry) -> list[int]:
 
     There are several candidates if an earlier mount at the same path was detached while in use.
     """
-    at_point = {pid: fuse_devices(pid) for pid in serving(Path(mount.point))}
-    if found := [pid for pid, devices in at_point.items() if mount.device in devices]:
-        return found
-    # The process has another path if this is a bind mount, or if the mount was moved.
-    ours = [pid for pid in pids() if mount_point(pid) is not None]
-    if found := [pid for pid in ours if mount.device in fuse_devices(pid)]:
+    devices = {pid: fuse_devices(pid) for pid in pids() if mount_point(pid) is not None}
+    if found := [pid for pid, served in devices.items() if mount.device in served]:
         return found
     fences = fenced_processes(Path(mount.point))
     replaced = {pid for pid, fence in fences.items() if fence.device != mount.device}
-    return [pid for pid, devices in at_point.items() if not devices and pid not in replaced]
+    unknown = [pid for pid, served in devices.items() if not served and pid not in replaced]
+    return [pid for pid in unknown if mount_point(pid) == mount.point]
 
 
 def visible_server(path: Path) -> int | None:
     """Return the process of the visible mount at a canonical path.
 
     Of several candidates, that is the youngest, because the others had to be detached first.
+    Without a visible mount, the candidates serve detached mounts or those of other namespaces.
     """
+    if mounted := mounts_at(path):
+        candidates = set(mount_servers(mounted[-1]))
+    else:
+        candidates = set(serving(path)) - fenced_processes(path).keys()
     started: dict[int, float] = {}
-    for mount in mounts_at(path)[-1:]:
-        for pid in mount_servers(mount):
-            with contextlib.suppress(OSError):  # The process has ended.
-                started[pid] = start_time(pid)
+    for pid in candidates:
+        with contextlib.suppress(OSError):  # The process has ended.
+            started[pid] = start_time(pid)
     return max(started, key=started.__getitem__, default=None)
 
 

@@ -251,3 +251,19 @@ def test_the_unmount_of_a_dead_mount_spares_an_earlier_mount_of_its_path(sides):
         assert "holds a dead mount" in refused.stderr
         sides.cluster.dfs("umount", "--force", where)
         assert mounts_at(where) == []
+
+
+@pytest.mark.kernel_transport("needs --survive")
+@pytest.mark.full
+def test_an_upgrade_finds_a_mount_that_is_not_in_the_mount_table(sides):
+    """Here it is detached. It can also be in another mount namespace."""
+    where = sides.mount("upgraded-unseen", "--survive")
+    (supervisor,) = serving(where)
+    before = servers_of(supervisor)
+    with (where / "held").open("wb", buffering=0) as file:
+        sides.cluster.dfs("umount", "--lazy", where)
+        sides.cluster.dfs("mount", "--upgrade", "upgraded-unseen", where)
+        assert servers_of(supervisor) != before
+        file.write(b"The new process serves it.")
+        os.fsync(file)
+    wait_gone(supervisor, 30)
