@@ -192,7 +192,9 @@ def mounted(system, volume, *flags):
 
 
 def unmount(block_stack, where):
-    with kept_closed(block_stack, gives_up=lambda: False):  # A trim would keep it busy.
+    """Wait for up to a minute for a trim, which would keep the file system busy."""
+    deadline = time.monotonic() + 60
+    with kept_closed(block_stack, gives_up=lambda: time.monotonic() > deadline):
         shell(f"umount {where}")
 
 
