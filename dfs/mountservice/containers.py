@@ -14,7 +14,7 @@ from pathlib import Path
 from dfs.disk.sharedfile import replace_file
 from dfs.errors import ConfigError
 from dfs.mounts.mount_users import MountCopy, copies, other_namespaces
-from dfs.mounts.serving import devices_served_elsewhere, mount_servers
+from dfs.mounts.serving import devices_served_elsewhere, serving
 from dfs.mountservice import nesting
 from dfs.system.progress import ProgressDeadline, SoftTimeout, communicate, with_descendants
 from dfs.system.vfs.mountinfo import MountEntry, mounts, mounts_at
@@ -118,4 +118,4 @@ def _alive(copy: MountEntry) -> bool:
     """Whether a process still serves the file system of a container's mount."""
     ours = [mount for mount in mounts() if mount.device == copy.device]
     # The table is read again, as the process may be that of the next mount at the same place.
-    return any(mount_servers(mount) and mount in mounts() for mount in ours)
+    return any(serving(Path(mount.point)) and mount in mounts() for mount in ours)
