@@ -19,13 +19,14 @@ import statistics
 import sys
 import tempfile
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
 
 from results import figure
+from sharing import cpu_seconds
 from systems import Dfs, GlusterFs, isolate, shell
 from turns import in_turn
 
@@ -85,16 +86,6 @@ def read(path, blocks):
             assert file.read(MIB) == block, f"block {number} of {path} is wrong"
 
 
-def cpu_seconds(system):
-    """The CPU time of each process.  A sum would fall when an idle job process ends."""
-    ticks = Counter()
-    for pid in system.pids():
-        with contextlib.suppress(FileNotFoundError):  # a killed server
-            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-            ticks[pid] = int(fields[11]) + int(fields[12])
-    return Counter({pid: count / os.sysconf("SC_CLK_TCK") for pid, count in ticks.items()})
-
-
 def disk_usage(system):
     return int(shell(f"du -scB1 {system.base}/{system.data}").split()[-2])
 
@@ -115,10 +106,10 @@ def measure(system, work, name, blocks):
     """Return (MiB/s, CPU seconds per GiB) of `work` on a new mount."""
     where = system.mount()
     evict(system)
-    cpu, began = cpu_seconds(system), time.perf_counter()
+    cpu, began = cpu_seconds(system.pids()), time.perf_counter()
     work(where / name, blocks)
     elapsed = time.perf_counter() - began
-    spent = (cpu_seconds(system) - cpu).total()
+    spent = cpu_seconds(system.pids()) - cpu
     system.umount(where)
     return blocks / elapsed, spent * 1024 / blocks
 
