@@ -187,8 +187,10 @@ def upgrade_mount(where: Path) -> None:
             f"{path} is fenced: replace it with `dfs mount` without --upgrade; {fence.reason}"
         )
     supervisor = visible_server(path)
-    servers = servers_of(supervisor) if supervisor else []
-    if not supervisor or b"--survive" not in command_line(supervisor) or not servers:
+    if supervisor is None:
+        raise ConfigError(f"no dfs mount process serves {path}: `findmnt -t fuse.dfs` lists mounts")
+    servers = servers_of(supervisor)
+    if b"--survive" not in command_line(supervisor) or not servers:
         raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
     undo_handover = hand_over(supervisor)
     try:

@@ -114,6 +114,11 @@ def test_nothing_to_unmount(tmp_path):
         unmount.unmount(tmp_path)
 
 
+def test_nothing_to_upgrade(tmp_path):
+    with pytest.raises(ConfigError, match="no dfs mount process serves"):
+        mounts.upgrade_mount(tmp_path)
+
+
 def test_a_foreign_mount_is_named_and_left_alone(monkeypatch):
     monkeypatch.setattr(subprocess, "Popen", None)
     with pytest.raises(
