@@ -53,7 +53,11 @@ def test_a_follower_never_reads_an_append_at_its_provisional_offset(mount):
     assert m.other("read", "log") == log.decode()
 
 
-def test_a_follower_can_read_as_far_as_fstat_says_while_its_mount_appends(mount):
+@pytest.mark.parametrize("followers", [1, 3])
+def test_a_follower_can_read_as_far_as_fstat_says_while_its_mount_appends(mount, followers):
+    def read_last_byte(_follower):
+        return os.pread(reader, 1, os.fstat(reader).st_size - 1)
+
     m = mount()
     path = m.path / "log"
     path.write_bytes(b"start;")
@@ -63,10 +67,11 @@ def test_a_follower_can_read_as_far_as_fstat_says_while_its_mount_appends(mount)
         logger = subprocess.Popen([sys.executable, "-c", script], stdout=log)
     try:
         wait_until(lambda: os.fstat(reader).st_size > len(b"start;"), what="the first append")
-        for _ in range(50):
-            assert m.other("append", "log", "b" * 5000) == "ok"
-            m.other("hear")
-            assert os.pread(reader, 1, os.fstat(reader).st_size - 1) in (b"a", b"b")
+        with ThreadPoolExecutor(followers) as pool:
+            for _ in range(50):
+                assert m.other("append", "log", "b" * 5000) == "ok"
+                m.other("hear")
+                assert set(pool.map(read_last_byte, range(followers))) <= {b"a", b"b"}
     finally:
         logger.kill()
         logger.wait()

@@ -133,8 +133,7 @@ class AppendTracker:
         return self.contested(ino) and any(self._handles[each] == ino for each in self._cached)
 
     def size_raised(self, ino: int, size: int) -> None:
-        """Note a size that a notification is about to set, unless the kernel's is larger."""
-        self.ends.reported(ino, size)
+        """Note a size that a notification has set, unless the kernel's was larger."""
         if ino in self.known_sizes:
             self.known_sizes[ino] = max(size, self.known_sizes[ino])
 

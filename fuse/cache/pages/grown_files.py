@@ -111,7 +111,7 @@ class GrownFiles:
         if not size:
             return
         await self._short_reads.drop_padding(ino, size)
-        self._appends.size_raised(ino, size)
+        self._appends.ends.reported(ino, size)
         done = trio.Event()
         self._extending[done] = ino
         try:
@@ -119,6 +119,8 @@ class GrownFiles:
             # no worker while all workers are waiting here.
             with self._short_reads.raising(ino, size), trio.move_on_after(EXTEND_WAIT):
                 await self._invalidator.extend(ino, size)
+                # Any earlier, a second `fstat` would skip its notification and overtake this one.
+                self._appends.size_raised(ino, size)
         finally:
             del self._extending[done]
             done.set()

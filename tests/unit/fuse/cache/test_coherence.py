@@ -63,6 +63,27 @@ async def test_no_size_is_raised_over_an_old_last_page():
         assert raised == [4]
 
 
+async def test_no_stat_of_a_shared_log_overtakes_the_notification_of_its_size():
+    async def slow_extend(_ino, size):
+        await trio.sleep(0.5)
+        raised.append(size)
+
+    raised, kernel = [], RecordingInvalidator()
+    kernel.extend = slow_extend
+    async with filesystem(new_leader()) as fs, trio.open_nursery() as nursery:
+        ino = await write_file(fs, ROOT_INO, b"log", b"data")
+        cache = handlers(fs, kernel).cache
+        cache.short_reads.opened(1, ino, os.O_RDONLY)
+        cache.short_reads.resized(ino, 0)
+        cache.appends.opened(2, ino, is_cached=False)
+        cache.appends.contested = lambda _ino: True
+        cache.sizes.changed(ino)
+        nursery.start_soon(cache.grown.deliver, ino, 4)
+        await trio.sleep(0.1)
+        shown = await cache.deliver_size(await fs.getattr(ino))
+        assert shown.size in raised
+
+
 @pytest.mark.parametrize("by_open", [False, True])
 async def test_a_truncation_is_answered_after_an_earlier_size_has_reached_the_kernel(by_open):
     async def slow_extend(_ino, _size):
