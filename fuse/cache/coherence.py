@@ -397,7 +397,11 @@ class KernelCache:
             if attr.size < known:
                 self.appends.known_sizes[ino] = attr.size
             await self.short_reads.lower(ino, reader)
-        latest = await self.replaced.attributes(ino)
+        return await self._unless_truncated(attr)
+
+    async def _unless_truncated(self, attr: Attr) -> Attr:
+        """Return attributes from before a wait, or the latest ones if the file has shrunk."""
+        latest = await self.replaced.attributes(attr.ino)
         return latest if latest.size < attr.size else attr
 
     async def before_setattr_reply(self, attr: Attr) -> None:
@@ -413,13 +417,20 @@ class KernelCache:
         return is_open or ino in self.direct_reads.files
 
     async def refresh_open(self, ino: int) -> None:
-        """Prepare the answer to a `stat` of an open file, which may have come without a LOOKUP.
-
-        The reads that follow must see what the `stat` has shown, also through splice(2).
-        """
+        """Prepare the answer to a `stat` of an open file, which may have come without a LOOKUP."""
         if self.has_exact_stat:
             await self._fs.session.refresh(ino)
-            await self.grown.catch_up(ino)
+
+    async def show_open(self, attr: Attr) -> Attr:
+        """Let splice(2) and mappings see what a `stat` will show; return what it may show.
+
+        The kernel ignores a reply that an invalidation has overtaken, but passes it to the caller.
+        The caller reads `attr` first, because the file can grow again during `catch_up`.
+        """
+        if not (self.has_exact_stat and attr.ino in self.grown):
+            return attr
+        await self.grown.catch_up(attr.ino)
+        return await self._unless_truncated(attr)
 
     async def refresh_direct(self, ino: int, reader: int | None = None) -> None:
         """Prepare the answer to a GETATTR of a file that is read with O_DIRECT.

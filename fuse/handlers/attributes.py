@@ -86,10 +86,11 @@ class AttributeHandlers(HandlerBase):
         reader = None if opened is False or ctx is None else ctx.pid
         if self._failed_lookups.deferred and ctx is not None and not opened:
             self._failed_lookups.raise_deferred(ctx.pid, ino)
+        is_stat = is_open and opened is False and not is_prober(0 if ctx is None else ctx.pid)
         try:
             if ino in self._direct_reads.files:
                 await self.cache.refresh_direct(ino, reader)
-            elif is_open and opened is False and not is_prober(0 if ctx is None else ctx.pid):
+            elif is_stat:
                 await self.cache.refresh_open(ino)
             if not opened:
                 if ctx is not None:
@@ -102,6 +103,8 @@ class AttributeHandlers(HandlerBase):
                 if is_permission_check and self._fs.session.oplocks.is_shared(ino):
                     return await self._permissions(ino)
             attr = await self._whole_attributes(ino)
+            if is_stat:
+                attr = await self.cache.show_open(attr)
             if is_open:
                 attr = await self.cache.deliver_size(attr, reader)
         except FsError as e:
@@ -151,6 +154,7 @@ class AttributeHandlers(HandlerBase):
             await self._note_vanished(e, ino, ctx)
             raise
         if ino in self._short_reads.files:
+            attr = await self.cache.show_open(attr)
             attr = await self.cache.deliver_size(attr)
         return self._attributes(attr), attr.btime
 

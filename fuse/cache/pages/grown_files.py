@@ -4,8 +4,8 @@ An invalidation leaves the old size in place. `read` and `stat` then ask for the
 copy_file_range(2), splice(2) and mappings do not, and would end at the old size for ever.
 """
 
+import itertools
 import logging
-from collections import Counter
 
 import trio
 
@@ -42,15 +42,22 @@ class GrownFiles:
         self._appends = appends
         self._short_reads = short_reads
         self._append_ends = append_ends
-        self._changed: Counter[int] = Counter()  # inode -> its changes that the kernel lacks
+        # inode -> the number of its latest change, if the kernel lacks that. Numbers are not used
+        # again, or a slow `catch_up` could take a later change for the one that it has delivered.
+        self._changed: dict[int, int] = {}
+        self._numbers = itertools.count()
         self._has_work = trio.Event()
         self._extending: dict[trio.Event, int] = {}  # the end of a notification -> its inode
 
     def changed(self, ino: int) -> None:
         """Note that another client has changed a cached inode."""
         if self._fs.files.is_open(ino):
-            self._changed[ino] += 1
+            self._changed[ino] = next(self._numbers)
             self._has_work.set()
+
+    def __contains__(self, ino: object) -> bool:
+        """Whether the kernel may lack a change of this file."""
+        return ino in self._changed
 
     async def run(self) -> None:
         """Pass on the new sizes until cancelled."""
@@ -63,14 +70,14 @@ class GrownFiles:
 
     async def catch_up(self, ino: int) -> None:
         """Give the kernel the changes of a file that the view has now."""
-        if not (changes := self._changed[ino]):
+        if (change := self._changed.get(ino)) is None:
             return
         try:
             if self._fs.files.is_open(ino):
                 await self.deliver(ino, await self._size(ino))
         except FsError as e:  # The file's next use reports it.
             log.debug("size of inode %x: %s", ino, e)
-        if self._changed[ino] == changes:
+        if self._changed.get(ino) == change:
             del self._changed[ino]
 
     async def _size(self, ino: int) -> int:

@@ -84,6 +84,50 @@ async def test_no_stat_of_a_shared_log_overtakes_the_notification_of_its_size():
         assert shown.size in raised
 
 
+@pytest.mark.parametrize("by_statx", [False, True])
+async def test_a_stat_shows_no_size_that_a_file_reaches_during_the_notification(by_statx):
+    async def extend_while_it_grows(_ino, size):
+        await other.setattr(ino, size=size + 1)
+        await fs.session.refresh()
+        raised.append(size)
+
+    raised, leader, kernel = [], new_leader(), RecordingInvalidator()
+    kernel.extend = extend_while_it_grows
+    caller = SimpleNamespace(pid=7, uid=0, gid=0, umask=0)
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        ino = await write_file(fs, ROOT_INO, b"log", b"data")
+        operations = handlers(fs, kernel)
+        operations.cache.has_exact_stat = True
+        await operations.lookup(ROOT_INO, b"log", caller)
+        await operations.open(ino, os.O_RDONLY, caller)
+        await other.setattr(ino, size=10)
+        if by_statx:
+            shown, _birth = await operations.statx(ino, caller)
+        else:
+            shown = await operations.getattr(ino, caller, False)  # without a handle
+        assert 10 <= shown.st_size <= max(raised)
+
+
+async def test_a_slow_notification_does_not_count_for_a_later_change():
+    async def extend(_ino, _size):
+        await trio.sleep(delays.pop(0))
+
+    delays, kernel = [0.5, 0], RecordingInvalidator()
+    kernel.extend = extend
+    async with filesystem(new_leader()) as fs:
+        ino = await write_file(fs, ROOT_INO, b"log", b"data")
+        await fs.open(ino)
+        grown = handlers(fs, kernel).cache.grown
+        grown.changed(ino)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(grown.catch_up, ino)
+            await trio.sleep(0.1)
+            await grown.catch_up(ino)
+            assert ino not in grown
+            grown.changed(ino)
+        assert ino in grown
+
+
 @pytest.mark.parametrize("by_open", [False, True])
 async def test_a_truncation_is_answered_after_an_earlier_size_has_reached_the_kernel(by_open):
     async def slow_extend(_ino, _size):
