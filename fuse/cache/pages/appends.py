@@ -48,6 +48,7 @@ class AppendTracker:
         self._handles: dict[int, int] = {}  # handle -> inode
         self._cached: set[int] = set()  # those of them that use the page cache
         self._writers: dict[int, int] = {}  # handle -> the thread of its latest write, or 0
+        self._last_writers: dict[int, int] = {}  # the same by inode
         # inode -> the size that the kernel had before its last append, or was raised to since. The
         # writer raises it further when it wakes up, which can be after the next reader.
         self.known_sizes: dict[int, int] = {}
@@ -80,6 +81,7 @@ class AppendTracker:
             if handle not in self._handles:
                 self.opened(handle, self._inodes.inode(handle), is_cached=not flags & UNCACHED)
             self._writers[handle] = thread
+            self._last_writers[self._handles[handle]] = thread
         elif handle in self._handles:
             self.released(handle)
 
@@ -99,6 +101,7 @@ class AppendTracker:
         ino = self._handles.pop(handle, None)
         if ino is not None and ino not in self._handles.values():
             del self.known_sizes[ino]
+            self._last_writers.pop(ino, None)
             self.ends.forget(ino)
 
     def is_append(self, handle: int, offset: int, flags: int | None) -> bool:
@@ -113,6 +116,10 @@ class AppendTracker:
         """Return a thread that has appended to an open file, or 0 if none is known."""
         threads = (thread for h, thread in self._writers.items() if self._handles[h] == ino)
         return max(threads, default=0)
+
+    def is_last_writer_awake(self, ino: int) -> bool:
+        """Return whether /proc shows that the thread of the latest append runs or waits to run."""
+        return write_call_nowait(self._last_writers.get(ino, 0)) is None
 
     def note_caller(self, handle: int, thread: int) -> None:
         """Record who closes or unlocks. If that is the writer, its write(2) has no further part."""

@@ -57,6 +57,7 @@ log = logging.getLogger(__name__)
 PROBES = 128  # for one READ; the pauses between them add up to 30 s
 EARLY_PROBES = 11  # for a GETATTR; about 0.75 s
 BLOCKING_PROBES = 8  # for a READ that a write may be waiting for; about 0.12 s
+AWAKE_PROBES = 32  # after which a thread that is awake has also run; about 6 s
 READ_AHEAD_PROBES = 4  # A read-ahead locks many pages, and no program sees its failure.
 PAUSE = 0.0005  # seconds; it doubles with each probe
 LONGEST_PAUSE = 0.25  # seconds
@@ -402,9 +403,7 @@ class ShortReads:
             path = await self._outdated.path_of(ino)
             size = (await self._fs.getattr(ino)).size
             file.recent = max([size, *file.raising])
-            # A cached write can hold the lock, without a request, while it waits for this READ.
-            is_held_by_next = bool(file.writers) and earlier >= BLOCKING_PROBES - 1
-            is_applied = file.unapplied <= size or is_held_by_next
+            is_applied = file.unapplied <= size or self._blocks_writer(ino, file, earlier)
             if not is_applied:
                 wait = LOCK_WAIT + pause
                 is_applied = await helper.pass_inode_lock(
@@ -422,6 +421,20 @@ class ShortReads:
                 await trio.sleep(APPLY_TIME)
             file.bound = max(found, file.recent, unapplied)
             return True
+
+    def _blocks_writer(self, ino: int, file: _KernelSize, probes: int) -> bool:
+        """Whether a write holds the inode's lock, without a request, while it waits for a READ.
+
+        A cached write needs the page. An uncached append drops it before its request, and again
+        after it has set the size. Its reply wakes it, so it has set the size once it sleeps again.
+        """
+        if probes < BLOCKING_PROBES - 1:
+            return False
+        if file.writers:
+            return True
+        if ino not in self._appends.known_sizes:
+            return False
+        return probes >= AWAKE_PROBES or not self._appends.is_last_writer_awake(ino)
 
     async def run(self, helper: StatProber, device: str) -> None:
         """Provide the helper until cancelled. `device` is the mount's, as MAJOR:MINOR."""

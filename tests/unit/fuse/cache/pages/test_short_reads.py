@@ -9,7 +9,10 @@ import pytest
 import trio
 
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.pages.short_reads import AWAKE_PROBES, BLOCKING_PROBES, PROBES
 from dfs.fuse.callers import Requester
+from dfs.fuse.protocol import UNCACHED
+from dfs.fuse.system_calls import SleepingWrite
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
@@ -188,3 +191,26 @@ async def test_an_append_at_the_old_size_drops_the_padding_before_it():
         log.operations.cache.appends.set_flags(log.handle, os.O_APPEND)
         await log.operations.write(log.handle, 100, b"y")
         assert min(dropped) == 10
+
+
+@pytest.mark.parametrize(
+    ("is_awake", "probes"), [(False, BLOCKING_PROBES), (True, AWAKE_PROBES + 1)]
+)
+async def test_a_read_does_not_wait_for_an_uncached_append_that_waits_for_it(
+    monkeypatch, is_awake, probes
+):
+    def call_of(thread):
+        assert thread == writer
+        return None if is_awake else SleepingWrite()
+
+    writer = CALLER.pid + 1
+    monkeypatch.setattr("dfs.fuse.cache.pages.appends.write_call_nowait", call_of)
+    async with open_log(*[10] * PROBES) as log:
+        cache = log.operations.cache
+        cache.short_reads.files[log.ino].writers.clear()
+        cache.appends.set_flags(log.handle, os.O_APPEND | UNCACHED, writer)
+        cache.short_reads.will_take(log.ino, 100)
+        await log.resize_unnoticed(10)
+        log.passes = [False] * PROBES
+        assert await log.read() == 10
+        assert len(log.sizes) == PROBES - probes
