@@ -26,7 +26,10 @@ class FakeMount:
                 text=True,
                 bufsize=1,
             )
-        assert self.line() == "ready"
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(self.close)  # A later test would get the warnings of the leak.
+            assert self.line() == "ready"
+            on_failure.pop_all()
 
     def line(self, timeout=20):
         ready, _, _ = select.select([self.process.stdout], [], [], timeout)

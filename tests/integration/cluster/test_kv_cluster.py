@@ -63,7 +63,8 @@ def test_a_minority_refuses_strict_operations_and_a_majority_serves_them(net):
         other.enter("cut off")
         net.network.cut(major, minor)
         began = time.monotonic()
-        message = net.refused("--timeout", "4", "kv", "put", lost, "during", beside="node5")
+        # Two silent replicas use up 3 s. The rest must suffice for a busy node to give its reason.
+        message = net.refused("--timeout", "10", "kv", "put", lost, "during", beside="node5")
         print(f"  refused after {time.monotonic() - began:.1f} s: {message}")
         assert "needed for a" in message
         missing = [h for h in replicas_of(net, lost) if h in major]
