@@ -107,7 +107,9 @@ class TierRun:
                 stderr=output,
                 cwd=ROOT,
                 env=os.environ | step.variables,
-                process_group=0,
+                # Linux can divide CPU time by session, and each daemon of a test has its own. In
+                # one session, all lanes together would get only as much as a single daemon.
+                start_new_session=True,
             )
             self._running[process] = step
             if self._is_stopping:  # That began while the process was starting.

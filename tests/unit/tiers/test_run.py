@@ -70,6 +70,12 @@ def test_a_lane_that_ends_early_fails_and_is_not_recorded(project, end):
     assert (project.root / "tests/tiers/durations/default.tsv").read_text() == ""
 
 
+def test_a_lane_does_not_share_the_cpu_time_of_the_runners_session(project):
+    project.add("integration/test_session.py", "note(str(os.getsid(0) == os.getpgid(0)))")
+    project.run("default", "tests/integration")
+    assert project.ran() == ["True"]
+
+
 def test_a_signal_lets_the_running_test_clean_up_and_shows_earlier_failures(project):
     body = "try: note('started'); time.sleep(600)\n    finally: note('cleaned')"
     project.add("integration/test_waits.py", body)
