@@ -398,9 +398,10 @@ def test_a_starved_mount_process_gets_the_time_to_start(starvation, tmp_path):
 
 
 def test_a_starved_process_is_not_killed_while_it_stops(starvation, tmp_path):
-    code = f"{WORK}signal.signal(15, lambda *_: sys.exit(work()))\nprint(flush=True)\ninput()"
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([sys.executable, "-Sc", code, "slow"], **pipes) as child:
+    # A Python handler can miss a signal that arrives just before a blocking call; `sigwait` cannot.
+    code = f"{WORK}signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])\n"
+    code += "print(flush=True)\nsignal.sigwait([signal.SIGTERM])\nwork()"
+    with subprocess.Popen([sys.executable, "-Sc", code, "slow"], stdout=subprocess.PIPE) as child:
         child.stdout.readline()
         (pid_file := tmp_path / "pid").write_text(str(child.pid))
         starvation.add(child.pid)

@@ -264,14 +264,15 @@ LAST_THREAD = """
 import ctypes, signal, socket, sys, threading, time
 port = socket.create_server(("127.0.0.1", 0))
 signalled = threading.Event()
-signal.signal(signal.SIGTERM, lambda *_: signalled.set())
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # It may arrive before the wait.
 def last():  # as one that is in the middle of a write
     signalled.wait()
     time.sleep(0.3)
     ctypes.CDLL(None)._exit(0)
 threading.Thread(target=last).start()
 print(port.getsockname()[1], flush=True)
-signal.pause()
+signal.sigwait([signal.SIGTERM])
+signalled.set()
 ctypes.CDLL(None).pthread_exit(None)
 """
 

@@ -45,7 +45,9 @@ def test_an_interrupted_run_continues_where_it_stopped(project, number):
 
 
 def test_an_interrupt_ends_the_run_although_a_test_consumes_the_signal(project):
-    catch = "import signal; r, w = os.pipe(); signal.signal(2, lambda *_: os.close(w))"
+    # The wake-up descriptor also gets a signal that arrives just before the read.
+    catch = "import signal; r, w = os.pipe(); os.set_blocking(w, False); signal.set_wakeup_fd(w)"
+    catch += "; signal.signal(signal.SIGINT, lambda *_: None)"
     add_batch(project, a=f"{catch}; note('a'); os.read(r, 1)", b="note('b')")
     with project.start("full", "tests/unit") as process:
         wait_until(lambda: project.ran() == ["a"], 120, "the start of the first file")
