@@ -9,6 +9,7 @@ import json
 import os
 import random
 import re
+import signal
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,8 @@ from contextlib import closing
 
 import pytest
 
+from dfs.client.data.writing.dirty import SMALL_WRITER
+from dfs.client.data.writing.write_rights import LONG_WRITE
 from tests.mount.differential import content, errno_of
 from tests.support.clusters.block_volumes import BlockVolumes, image_mount_of
 from tests.support.clusters.smalldisks import SmallDisks
@@ -72,6 +75,34 @@ def write_synced(path, data):
         closed = errno_of(os.close, fd)
         assert closed in (0, errno.ENOSPC)
     return closed
+
+
+def write_before_disks_fill(small, path, free_bytes):
+    """Have the mount accept a write, and then fail to sync it for lack of space.
+
+    The chunkservers pause until their disks are filled. Otherwise the mount could store the data
+    before that, or learn of the full disks and refuse the first write.
+    """
+
+    def signal_chunkservers(number):
+        for node in small.cluster.nodes:
+            small.cluster.kill(node, ["chunkserver"], number)
+
+    data = random.Random(4).randbytes(SMALL_WRITER // 4)  # A long write would wait for uploads.
+    fd = os.open(path, os.O_CREAT | os.O_WRONLY)
+    try:
+        os.write(fd, bytes(LONG_WRITE))  # The mount gets the right to buffer the file's writes.
+        os.ftruncate(fd, 0)
+        os.fsync(fd)
+        signal_chunkservers(signal.SIGSTOP)
+        try:
+            assert os.pwrite(fd, data, 0) == len(data)
+            small.fill("chunks", free_bytes)
+        finally:
+            signal_chunkservers(signal.SIGCONT)
+        assert errno_of(os.fsync, fd) == errno.ENOSPC
+    finally:
+        assert errno_of(os.close, fd) in (0, errno.ENOSPC)
 
 
 def write_until_refused(where, size, seconds, rnd):
@@ -186,12 +217,9 @@ def test_dead_space_is_freed_in_a_full_cluster(small, mounted):
 @pytest.mark.full
 def test_umount_reports_data_that_found_no_space(small, mounted):
     name, where = mounted
-    small.fill("chunks", FLOOR + 8 * MIB)
     assert write_synced(where / "kept", b"kept" * MIB) == 0
-    # The file must not fit even if the garbage of other tests is collected meanwhile.
-    large = random.Random(4).randbytes(DISK - FLOOR)
-    assert write_synced(where / "large", large) == errno.ENOSPC
-    small.fill("chunks", FLOOR // 4)
+    write_before_disks_fill(small, where / "accepted", FLOOR // 4)
+    small.fill("chunks", FLOOR // 4)  # The garbage of other tests may have been collected.
     done = small.cluster.dfs("umount", where, check=False)
     assert done.returncode == 1
     assert "is unmounted, but its last writes did not reach the cluster: write-back" in done.stderr
