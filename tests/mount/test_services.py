@@ -12,6 +12,7 @@ import pytest
 from dfs.client.posix.acl import ACCESS
 from tests.support.clusters.localcluster import free_ports
 from tests.support.hosts.dockerengine import Engine
+from tests.support.hosts.process_groups import end_group
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.slow]
@@ -77,7 +78,7 @@ def samba(base, share):
             wait_until(lambda: client("ls", check=False), 60, "Samba")
             yield client
         finally:
-            os.killpg(server.pid, signal.SIGTERM)
+            end_group(server, signal.SIGTERM)
 
 
 @pytest.mark.needs("smbd", "smbclient", "streams_xattr.so")

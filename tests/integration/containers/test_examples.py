@@ -16,6 +16,7 @@ import yaml
 
 from dfs.csi.identity import NAME
 from tests.support.hosts.containers import REPO
+from tests.support.hosts.process_groups import end_group
 from tests.support.services.csidriver import GIB, Pod, mode, running
 from tests.support.services.postgresserver import AS_POSTGRES, Postgres, directory
 from tests.support.waiting import wait_until
@@ -102,8 +103,7 @@ def test_pods_on_all_machines_write_to_one_file(driver):
             wait_until(partial(all_have_written, pod), 60, "all have written")
     finally:
         for program in programs:
-            os.killpg(program.pid, signal.SIGKILL)
-            program.wait()
+            end_group(program)
         for pod in pods:
             pod.end()
 

@@ -4,7 +4,6 @@
 redis-server, etcd-server and etcd-client, which `tests/run.sh --full` installs.
 """
 
-import contextlib
 import itertools
 import os
 import signal
@@ -15,7 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import LocalCluster, free_ports
+from tests.support.hosts.process_groups import end_group
 from tests.support.plugins.needs import require
 from tests.support.waiting import wait_until
 from tests.support.workloads.databases.programs import PROGRAMS
@@ -48,7 +49,9 @@ class Claim:
         self.cluster.mount(self.volume, self.path, *options)
 
     def unmount(self):
+        """Remove the mount. The command also fails if it has removed one that lost writes."""
         done = self.cluster.dfs("umount", self.path, check=False)
+        assert not mounts_at(self.path), done.stderr
         self.cluster.mounts.remove(self.path)
         return done
 
@@ -98,9 +101,7 @@ class Claim:
     def kill(self):
         """End the program and its server, and remove the mount of an image."""
         if self.process is not None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.process.pid, signal.SIGKILL)
-            self.process.wait(PATIENCE)
+            end_group(self.process, timeout=PATIENCE)
         for path in filter(os.path.ismount, self.scratch.iterdir()):
             subprocess.run(["umount", path], check=True, timeout=PATIENCE)
 
