@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from dfs.system.progress import ProgressDeadline, SoftTimeout
+
 HERE = Path(__file__).parent
 
 
@@ -32,9 +34,15 @@ class FakeMount:
             on_failure.pop_all()
 
     def line(self, timeout=20):
-        ready, _, _ = select.select([self.process.stdout], [], [], timeout)
-        assert ready, f"no answer; log:\n{self.log.read_text()}"
+        """The next answer. The timeout pauses while other tests keep the process from a CPU."""
+        deadline = ProgressDeadline(SoftTimeout(timeout), lambda: [self.process.pid])
+        answered = deadline.wait(self._answers_within)
+        assert answered, f"no answer{deadline.cause()}; log:\n{self.log.read_text()}"
         return self.process.stdout.readline().strip()
+
+    def _answers_within(self, seconds):
+        readable, _, _ = select.select([self.process.stdout], [], [], seconds)
+        return bool(readable)
 
     def other(self, *words, timeout=20):
         """Send a command to the volume's second client."""

@@ -2,7 +2,7 @@
 
 The quick test imitates a portable build of Python.  `--slow` installs the wheel for real: on this
 Python with the newest dependencies, and on the newest Python of conda-forge, which needs
-`micromamba`.  The full tier installs it with the lowest declared version of every dependency.
+`micromamba`.  The gate installs it with the lowest declared version of every dependency.
 """
 
 import os
