@@ -85,6 +85,7 @@ class RenameRaces:
         self._invalidator = invalidator
         self._walks: dict[int, _Walk] = {}  # by thread, oldest first
         self._uncached: dict[int, float] = {}  # directory -> since when
+        self._refused: dict[int, tuple[int, ...]] = {}  # thread -> directories, until its GETATTR
         self._now = current_clock()
 
     def are_possible(self, directory: int) -> bool:
@@ -97,6 +98,7 @@ class RenameRaces:
     def begin_walk(self, thread: int) -> None:
         """Note a GETATTR, which the kernel never sends between the two lookups of a rename."""
         self._remember(thread, _Walk(self._now()))
+        self._refused.pop(thread, None)
 
     def end_walk(self, thread: int) -> None:
         """Note that a thread's rename has reached the mount."""
@@ -181,6 +183,8 @@ class RenameRaces:
     def expect_retry(self, thread: int, *directories: int) -> None:
         """Note that a rename may get ESTALE, and make sure that its retry begins with GETATTR."""
         self._sizes.expect_retry(thread)
+        # A lease may begin before the retry, and would let the kernel leave out that GETATTR.
+        self._refused[thread] = directories
         for directory in directories:
             self.stop_caching(directory)
 
@@ -195,6 +199,18 @@ class RenameRaces:
 
     def forbids_caching(self, directory: int) -> bool:
         """Return whether the kernel must ask for a directory's attributes despite a lease."""
+        if self._refused and self._awaits_retry(directory):
+            return True
+        return directory in self._uncached and self._is_uncached(directory)
+
+    def _awaits_retry(self, directory: int) -> bool:
+        """Whether a thread got ESTALE in a directory, and has yet to send GETATTR."""
+        expects = self._sizes.expects
+        self._refused = {thread: inos for thread, inos in self._refused.items() if expects(thread)}
+        return any(directory in inos for inos in self._refused.values())
+
+    def _is_uncached(self, directory: int) -> bool:
+        """Whether `stop_caching` still applies to all threads."""
         since = self._uncached.get(directory)
         if since is not None and self._now() > since + UNCACHED:
             del self._uncached[directory]
@@ -209,4 +225,4 @@ class RenameRaces:
         session = self._fs.session
         if session.oplocks.is_shared(directory) or not session.rights(directory).keeps_place:
             return True
-        return self.forbids_caching(directory) and self._uncached[directory] <= since
+        return self._is_uncached(directory) and self._uncached[directory] <= since

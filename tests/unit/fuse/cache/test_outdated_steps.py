@@ -6,9 +6,11 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.fuse.binding import FUSEError
+from dfs.fuse.cache.pages.stale_sizes import RETRY_WINDOW
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
@@ -55,6 +57,14 @@ async def release(fs, name):
     return top, inner
 
 
+async def earn_write_lease(fs):
+    with trio.fail_after(60):
+        while not fs.session.rights().writable:
+            await fs.mkdir(1, b"busy", 0o755)
+            await fs.rmdir(1, b"busy")
+            await fs.session.refresh()
+
+
 async def exchange_and_empty(other, inner):
     await release(other, b"new")
     await other.rename(1, b"new", 1, b"d", RENAME_EXCHANGE)
@@ -91,6 +101,34 @@ async def test_the_refusal_is_repeated_for_a_kernel_that_only_drops_its_cached_n
         assert await thread.step(inner, b"f") == "ESTALE"
         assert await thread.look_up(inner, b"f") == "ESTALE"
         assert await thread.step(inner, b"f") == 0
+
+
+@pytest.mark.parametrize("is_retried", [True, False])
+async def test_a_new_lease_does_not_spare_a_retry_its_getattr(is_retried):
+    """Without that request, the retry would count as a revalidation, and get a second ESTALE."""
+    leader = new_leader()
+    leader.delegates = False
+    async with filesystem(leader, delegate=True) as fs:
+        operations = handlers(fs, RecordingInvalidator())
+        thread, other_thread = Thread(operations), Thread(operations, 1)
+
+        async def is_directory_cached():
+            await earn_write_lease(fs)
+            return (await operations.lookup(1, b"d", other_thread.ctx)).attr_timeout > 0
+
+        directory = (await fs.mkdir(1, b"d", 0o755)).ino
+        await fs.symlink(directory, b"link", b"nowhere")
+        await thread.walk(b"d/link")
+        await operations.unlink(directory, b"link", thread.ctx)
+        assert await thread.walk(b"d/new") == "ESTALE"
+
+        leader.delegates = True
+        assert not await is_directory_cached()
+        if is_retried:
+            assert await thread.step(directory, b"new") == 0
+        else:  # The program was killed.
+            await trio.sleep(RETRY_WINDOW)
+        assert await is_directory_cached()
 
 
 async def test_a_walk_is_repeated_after_another_thread_has_found_the_old_tree_by_its_new_name():
