@@ -186,15 +186,18 @@ class RenameRaces:
         # A lease may begin before the retry, and would let the kernel leave out that GETATTR.
         self._refused[thread] = directories
         for directory in directories:
-            self.stop_caching(directory)
+            if self._is_checked(directory, since=inf):
+                # A lease may have just ended, so that the kernel still has attributes from it.
+                self._invalidator.expire_attributes(directory)
+            else:
+                self.stop_caching(directory)
 
     def stop_caching(self, directory: int) -> None:
-        """Make the next path walks through a directory send GETATTR, even under a lease."""
-        if not self._is_checked(directory, since=inf):
+        """Make the next path walks through a directory send GETATTR, even if a lease begins."""
+        if not self._is_uncached(directory):
             if len(self._uncached) >= MAX_THREADS:
                 del self._uncached[next(iter(self._uncached))]
             self._uncached[directory] = self._now()
-        # A lease may have just ended, so that the kernel still has attributes from under it.
         self._invalidator.expire_attributes(directory)
 
     def forbids_caching(self, directory: int) -> bool:

@@ -11,6 +11,7 @@ import trio
 from dfs.client.posix.namespace import RENAME_EXCHANGE
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.pages.stale_sizes import RETRY_WINDOW
+from dfs.fuse.cache.rename_races import UNCACHED
 from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
@@ -129,6 +130,31 @@ async def test_a_new_lease_does_not_spare_a_retry_its_getattr(is_retried):
         else:  # The program was killed.
             await trio.sleep(RETRY_WINDOW)
         assert await is_directory_cached()
+
+
+async def test_a_new_lease_does_not_spare_the_getattr_after_the_lookup_of_a_moved_directory():
+    """The kernel may fail that lookup, and only the GETATTR lets the helper prepare its retry."""
+    leader = new_leader()
+    leader.delegates = False
+    async with filesystem(leader, delegate=True) as fs:
+        prober = SimpleNamespace(pid=NO_THREAD + 2)
+        operations = handlers(fs, RecordingInvalidator(), cache={"prober": prober})
+        thread, other_thread = Thread(operations), Thread(operations, 1)
+
+        async def is_parent_cached():
+            await earn_write_lease(fs)
+            return (await operations.lookup(1, b"parent", other_thread.ctx)).attr_timeout > 0
+
+        parent = (await fs.mkdir(1, b"parent", 0o755)).ino
+        moved = (await fs.mkdir(1, b"old", 0o755)).ino
+        assert await other_thread.walk(b"old") == moved
+        await fs.rename(1, b"old", parent, b"new")  # The kernel does not see this.
+        assert await thread.walk(b"parent/new") == moved
+
+        leader.delegates = True
+        assert not await is_parent_cached()
+        await trio.sleep(UNCACHED)
+        assert await is_parent_cached()
 
 
 async def test_a_walk_is_repeated_after_another_thread_has_found_the_old_tree_by_its_new_name():
