@@ -117,6 +117,17 @@ def test_a_sole_mount_caches_lookups_until_another_mount_makes_a_change(sides):
 
 @pytest.mark.full
 @LONG_VALIDITY
+def read_until_leased(port, names):
+    """Look at the names until the kernel needs no request for that."""
+
+    def is_cached():
+        before = requests(port)
+        assert all(map(look, names))
+        return requests(port) == before
+
+    wait_until(is_cached, 60, "a lease")
+
+
 def test_a_new_writer_beside_an_idle_reader_keeps_its_cached_names_when_it_renames(sides):
     port = free_ports(1)
     first = sides.mount("renamed")
@@ -125,13 +136,18 @@ def test_a_new_writer_beside_an_idle_reader_keeps_its_cached_names_when_it_renam
         (first / f"f{n}").touch()
     sides.umount("renamed")
     options = f"--metrics={port}", "--transport=kernel"
-    mnt = sides.mount("renamed", *options)
-    names = [mnt / f"f{n}" for n in range(100)]
-    lookups, may_time_out = [], time.monotonic() + LEASE_SECONDS / 2
-
-    def reading_earns_the_write_lease():
-        assert all(map(look, names))
-        return "dfs_mount_delegated 1.0" in page(port)
+    # The leader refuses the write lease while it or the reader is new. A mount that was refused
+    # keeps a read lease until it writes, so only another mount can try again.
+    for _ in range(3):
+        mnt = sides.mount("renamed", *options)
+        names = [mnt / f"f{n}" for n in range(100)]
+        lookups, may_time_out = [], time.monotonic() + LEASE_SECONDS / 2
+        read_until_leased(port, names)
+        if "dfs_mount_delegated 1.0" in page(port):
+            break
+        sides.umount("renamed", *options)
+    else:
+        pytest.fail("reading earned no mount the write lease")
 
     def renames_use_cached_names():
         """Names time out with the lease that covered their lookup, so a pause spoils a round."""
@@ -143,7 +159,6 @@ def test_a_new_writer_beside_an_idle_reader_keeps_its_cached_names_when_it_renam
         assert cached or time.monotonic() > may_time_out, lookups
         return cached
 
-    wait_until(reading_earns_the_write_lease, 60, "the write lease")
     wait_until(renames_use_cached_names, 60, lambda: f"the rounds needed {lookups} lookups")
     sides.umount("renamed", *options)
     sides.umount("renamed", "--read-only")

@@ -36,6 +36,18 @@ async def test_the_only_writer_reads_under_a_write_lease_unless_a_reader_is_busy
         assert await round_trips(look_up(reader)) == await round_trips(look_up(writer)) == 0
 
 
+async def test_a_writer_beside_a_new_reader_reads_under_a_read_lease_until_it_writes():
+    """The leader counts a session that has just opened as busy, and refuses the write lease."""
+    async with mounts("rw", "ro") as (_, writer, _reader):
+        await look_up(writer)
+        await trio.sleep(3)
+        assert await round_trips(look_up(writer)) == 0
+        assert not writer.session.rights().writable
+        for n in range(8):
+            await writer.mknod(ROOT_INO, b"%d" % n, 0o644)
+        assert writer.session.rights().writable
+
+
 async def test_a_reader_that_was_alone_does_not_delay_the_lease_of_a_new_writer():
     async with mounts("ro") as (world, _idle):
         await trio.sleep(3)
