@@ -115,8 +115,6 @@ def test_a_sole_mount_caches_lookups_until_another_mount_makes_a_change(sides):
         assert os.path.ismount(below)
 
 
-@pytest.mark.full
-@LONG_VALIDITY
 def read_until_leased(port, names):
     """Look at the names until the kernel needs no request for that."""
 
@@ -128,6 +126,8 @@ def read_until_leased(port, names):
     wait_until(is_cached, 60, "a lease")
 
 
+@pytest.mark.full
+@LONG_VALIDITY
 def test_a_new_writer_beside_an_idle_reader_keeps_its_cached_names_when_it_renames(sides):
     port = free_ports(1)
     first = sides.mount("renamed")
