@@ -18,7 +18,7 @@ import pytest
 from dfs.csi.messages import SERVICES
 from dfs.csi.node import ZONE
 from dfs.kubernetes.exposure import read_exposure
-from tests.support.hosts.kernelcaches import sync_mount
+from tests.support.hosts.kernelcaches import sync_directory
 from tests.support.hosts.namespaces import forgets
 from tests.support.services.csidriver import GIB, WRITER, Pod, mode, running
 from tests.support.waiting import wait_until
@@ -466,7 +466,7 @@ def test_a_container_sees_the_mount_that_replaces_a_dead_one(driver):
             return container.stdout.read(4)
 
         assert seen() == "here"
-        sync_mount(pod.staging)
+        sync_directory(pod.staging)
         os.kill(driver.mounts.holder(pod.staging), signal.SIGKILL)
 
         def heals():  # the mount's death may not have been noticed yet

@@ -13,6 +13,7 @@ import pytest
 from dfs.mounts.serving import fenced_processes, serving
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
+from tests.support.hosts.kernelcaches import sync_directory
 from tests.support.hosts.volume_container import Container
 from tests.support.services.csidriver import Pod, mode, running
 from tests.support.waiting import wait_until
@@ -176,6 +177,7 @@ def test_a_shared_mount_is_not_restored_under_the_holder_of_a_lock(driver, start
     with (pod.where / "lock").open("w") as released:
         fcntl.flock(released, fcntl.LOCK_EX)
         fcntl.flock(released, fcntl.LOCK_UN)
+    sync_directory(pod.where)  # The crash could lose the name if the mount has a write lease.
     kill_mount(pod.staging)
     wait_until(lambda: container.write() == "", what=driver.mounts.log)
 

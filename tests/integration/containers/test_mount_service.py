@@ -25,6 +25,7 @@ from dfs.mountservice.client import MountRequest
 from dfs.system.vfs.mountinfo import mounts, mounts_at
 from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.dockerengine import Engine
+from tests.support.hosts.kernelcaches import sync_directory
 from tests.support.hosts.namespaces import forgets
 from tests.support.plugins.needs import require
 from tests.support.services.mountservice import Service
@@ -125,7 +126,7 @@ def test_a_dead_mount_is_remounted_for_containers_too(service, mount, tmp_path):
     wanted = mount()
     Path(wanted.target, "folder").mkdir()
     Path(wanted.target, "folder", "file").write_text("kept")
-    fsync(wanted.target)
+    sync_directory(wanted.target)
     all_, part = tmp_path / "all", tmp_path / "part"
     all_.mkdir()
     part.mkdir()
@@ -172,8 +173,8 @@ def test_nested_mounts_are_restored_or_the_outer_mount_stays_dead(service, mount
     }
     for point, source in sources.items():
         (source / "name").write_text(point)
-    fsync(outer.target)
-    fsync(inner.target)
+    sync_directory(outer.target)
+    sync_directory(inner.target)
     with container(
         service.base,
         (outer.target, tmp_path / "data", "rw"),
@@ -190,7 +191,7 @@ def test_nested_mounts_are_restored_or_the_outer_mount_stays_dead(service, mount
             )
             Path(outer.target, "gone").rmdir()
             Path(outer.target, "gone").symlink_to("/etc")
-            fsync(outer.target)
+            sync_directory(outer.target)
             record = service.state / "nested.json"
             wait_until(lambda: record.exists() and "lost/memory" in record.read_text(), 60)
 
@@ -225,12 +226,6 @@ def test_nested_mounts_are_restored_or_the_outer_mount_stays_dead(service, mount
             assert not [one for one in mounts() if one.point.startswith(f"{outer.target}/")]
         finally:
             process.stdin.close()
-
-
-def fsync(directory):
-    here = os.open(directory, os.O_RDONLY)
-    os.fsync(here)
-    os.close(here)
 
 
 @pytest.mark.full

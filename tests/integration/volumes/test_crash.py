@@ -19,6 +19,7 @@ from dfs.metadata.intents.ring import RING
 from tests.mount.differential import content, tree, umask
 from tests.support import syscalls
 from tests.support.clusters.localcluster import wait_gone
+from tests.support.hosts.kernelcaches import sync_directory
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
@@ -89,12 +90,6 @@ def sync_in_every_way(top):
     os.unlink(top / "warm1")
     sync_directory(top)
     return expected, left_open
-
-
-def sync_directory(path):
-    fd = os.open(path, os.O_RDONLY)
-    os.fsync(fd)
-    os.close(fd)
 
 
 STEPS = """

@@ -11,8 +11,20 @@ from dfs.system import linux
 
 
 def sync_mount(path):
-    """Write the dirty pages of the mount that contains `path` to its file system."""
+    """Write the dirty pages of the mount that contains `path` to its file system.
+
+    Older kernels do not ask a dfs mount to commit, so a test calls `sync_directory` before a crash.
+    """
     subprocess.run(["sync", "--file-system", path], check=True)
+
+
+def sync_directory(path):
+    """Make the names in a directory durable. On a dfs mount point, closed files are included."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
 
 
 def drop_caches(path):
