@@ -1,6 +1,6 @@
 """The release number.  `dfs.system.git_commit` finds the commit."""
 
-VERSION = "0.7.0"
+VERSION = "0.8.0"
 
 
 def describe(version: str, commit: str | None) -> str:

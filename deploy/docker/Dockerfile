@@ -1,5 +1,5 @@
 # One image for the daemons, the mount and the command line.
-#   docker build -f deploy/docker/Dockerfile -t dfs:0.7 .
+#   docker build -f deploy/docker/Dockerfile -t dfs:0.8 .
 # The daemons run as user dfs (uid 7400); only a FUSE mount needs root and /dev/fuse.
 # BASE is Debian with `python3` and its pip on PATH. Add a digest to it for a reproducible build.
 ARG BASE=python:3.15-slim-bookworm

@@ -5,7 +5,7 @@
 name: dfs
 
 x-service: &service
-  image: dfs:0.7
+  image: dfs:0.8
   restart: unless-stopped  # `docker compose ps` shows each daemon's health: the image checks /healthz
   stop_grace_period: 30s
   networks: [storage]
@@ -46,7 +46,7 @@ x-client: &client
 
 services:
   init:
-    image: dfs:0.7
+    image: dfs:0.8
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile}
     user: "0:0"  # root is needed to chown the new volumes to user dfs
     network_mode: none

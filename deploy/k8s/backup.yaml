@@ -27,7 +27,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: backup
-              image: dfs:0.7
+              image: dfs:0.8
               args: [dfs, --cluster, /etc/dfs/cluster.json, backup, run]
               envFrom:
                 - secretRef: {name: dfs-backup, optional: true}  # the AWS_* variables

@@ -24,6 +24,7 @@ SERVER = [
 USER = "carol"
 PYTHON = f"python{conda_python.VERSION}"
 RELEASE_0_6 = "0f38d05"  # the last release that runs on Debian's own Python
+RELEASES_ON_DEBIAN_PYTHON = ("c120a5b", "289427f", "7cfa7bd", RELEASE_0_6)
 NEW_CHECKOUT = "/usr/src/dfs"  # the work tree, on a machine that has an earlier release
 TEST_CHECKOUT = "/opt/dfs"
 TEST_PACKAGES = ["pytest", "hypothesis", "pyfuse3"]
@@ -57,11 +58,12 @@ def build_server(directory, commit=None):
     """A machine on which root has installed the work tree, or the release `commit`."""
     with _root(directory) as root:
         _check_out(root / "opt/dfs", commit)
-        if commit:
+        if commit in RELEASES_ON_DEBIAN_PYTHON:
             shutil.copytree(_wheels_of_releases(), root / "wheels", dirs_exist_ok=True)
         _chroot(root, manual.INSTALL.text(commit))
-        if commit:
+        if commit in RELEASES_ON_DEBIAN_PYTHON:
             _chroot(root, manual.INSTALL.text(RELEASE_0_6))  # The manual of 0.3 installs no extras.
+        if commit:
             _check_out(Path(f"{root}{NEW_CHECKOUT}"))
 
 

@@ -42,6 +42,12 @@ def released_with_block_volumes(tmp_path_factory):
     return unpack("0f38d05", tmp_path_factory)
 
 
+@pytest.fixture(scope="session")
+def released_previous(tmp_path_factory):
+    """The programs of release 0.7, from which a rolling upgrade must work."""
+    return unpack("fe8673c", tmp_path_factory)
+
+
 @pytest.fixture(scope="module")
 def seoul(tmp_path_factory):
     """A cluster of one node, for the mirrors and sites of a module."""

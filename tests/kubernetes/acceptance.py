@@ -37,6 +37,7 @@ RELEASE_0_3 = "c120a5b"
 RELEASE_0_4 = "289427f"
 RELEASE_0_5 = "7cfa7bd"
 RELEASE_0_6 = "0f38d05"
+RELEASE_0_7 = "fe8673c"
 INSTALL = f"helm install dfs deploy/k8s/chart --wait --set image=dfs:one,{services.VALUES}"
 
 
@@ -434,8 +435,9 @@ def test_the_driver_alone_has_encrypted_claims_and_attribute_classes(tmp_path):
         (RELEASE_0_4, "dfs:0.4"),
         (RELEASE_0_5, "dfs:0.5"),
         (RELEASE_0_6, "dfs:0.6"),
+        (RELEASE_0_7, "dfs:0.7"),
     ],
-    ids=["release_0_3", "release_0_4", "release_0_5", "release_0_6"],
+    ids=["release_0_3", "release_0_4", "release_0_5", "release_0_6", "release_0_7"],
 )
 def test_a_release_is_upgraded_under_load(empty, tmp_path, commit, image):
     session, tree = empty, images.checkout(commit, tmp_path / "old")

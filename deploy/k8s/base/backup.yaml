@@ -26,7 +26,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: backup
-          image: dfs:0.7
+          image: dfs:0.8
           args:
             - sh
             - -c

@@ -19,7 +19,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: bootstrap
-          image: dfs:0.7
+          image: dfs:0.8
           args: [dfs, --cluster, /etc/dfs/cluster.json, cluster, bootstrap, --wait, "300"]
           resources:
             requests: {cpu: 50m, memory: 64Mi}

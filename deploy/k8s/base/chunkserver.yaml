@@ -86,7 +86,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: chunkserver}
       initContainers:
         - name: format
-          image: dfs:0.7
+          image: dfs:0.8
           # args, not command: the image's entry point (tini) forwards signals and reaps child processes.
           # Idempotent: a data directory with this node's marker is not changed, and another node's is refused.
           # A pod that `kubectl scale` has added joins the cluster (docs/kubernetes.md).
@@ -118,7 +118,7 @@ spec:
             - {name: tmp, mountPath: /tmp}
       containers:
         - name: chunkserver
-          image: dfs:0.7
+          image: dfs:0.8
           args: [python, -m, chunkserver, --data, /data/chunkserver, --map, /etc/dfs/map, --listen, "tcp://*:7402", --insecure-listen-any, --metrics, "*:9100"]
           env:
             - {name: GLIBC_TUNABLES, value: glibc.malloc.hugetlb=1}  # buffers in huge pages

@@ -87,7 +87,7 @@ spec:
                   matchLabels: {app.kubernetes.io/name: csi-controller}
       containers:
         - name: driver
-          image: dfs:0.7
+          image: dfs:0.8
           args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock, --oversized-claims=warn, --restore-claims]
           env:
             - name: NODE_NAME

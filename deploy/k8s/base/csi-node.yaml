@@ -24,7 +24,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: mounts
-          image: dfs:0.7
+          image: dfs:0.8
           args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready, --metrics, "*:9100"]
           ports:
             - {name: mount-metrics, containerPort: 9100}
@@ -80,7 +80,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: driver
-          image: dfs:0.7
+          image: dfs:0.8
           args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock]
           env:
             - name: NODE_NAME

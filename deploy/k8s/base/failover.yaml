@@ -62,7 +62,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: failover}
       containers:
         - name: failover
-          image: dfs:0.7
+          image: dfs:0.8
           args: [dfs, --cluster=/etc/dfs/cluster.json, kubernetes-failover, --automatic-if=/etc/dfs-setup/_failover]
           resources:
             requests: {cpu: "0", memory: "0"}

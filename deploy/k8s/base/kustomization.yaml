@@ -27,7 +27,7 @@ generatorOptions:
 images:
   - name: dfs
     newName: dfs  # the image's name in your registry
-    newTag: "0.7"
+    newTag: "0.8"
 replicas:  # before you scale down, read "Scaling" in docs/kubernetes.md
   - {name: metadata, count: 3}
   - {name: chunkserver, count: 3}

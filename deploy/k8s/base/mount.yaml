@@ -26,7 +26,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: mount
-          image: dfs:0.7
+          image: dfs:0.8
           # With --survive, pods keep their open files when the mount process is killed. If the whole container is
           # killed, it leaves a dead mount. Init containers do not run again on a
           # restart, so this script clears it. It also keeps pods from writing to the unmounted directory.

@@ -1,6 +1,6 @@
 # See docs/kubernetes.md. After changing a default in this file, run: python deploy/k8s/chart.py
 
-image: dfs:0.7
+image: dfs:0.8
 imagePullPolicy: ""  # empty for the default of Kubernetes
 imagePullSecrets: []  # such as [{name: registry}]
 sidecars:

@@ -70,8 +70,8 @@ def test_an_upgrade_and_a_rollback_keep_files_open(container, shared_cluster):
         assert shared_cluster.dfs("cat", f"{target.name}:/last").stdout == "not synced"
 
 
-def test_a_stream_continues_through_an_upgrade_from_0_6_and_a_rollback(
-    container, released_with_block_volumes
+def test_a_stream_continues_through_an_upgrade_from_0_7_and_a_rollback(
+    container, released_previous
 ):
     def block(number):
         return Random(number).randbytes(300_000)
@@ -83,7 +83,7 @@ def test_a_stream_continues_through_an_upgrade_from_0_6_and_a_rollback(
 
         wait_until(write, TIMEOUT, old.log)
 
-    old = container().begin(tree=released_with_block_volumes).wait_ready()
+    old = container().begin(tree=released_previous).wait_ready()
     target = old.mount("streamed")
     with open(target / "stream", "wb", buffering=0) as file:
         new = container().begin()

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.clusters.netcluster import NetCluster
 
-pytestmark = [pytest.mark.mount, pytest.mark.full]
+pytestmark = [pytest.mark.mount, pytest.mark.slow]
 
 
 def test_released_daemons_store_what_threads_send(released_with_survive, tmp_path):

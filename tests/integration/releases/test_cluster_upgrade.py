@@ -99,10 +99,8 @@ def install(tree, place):
     return place / "bin/python"
 
 
-def test_a_mount_moves_to_the_installation_that_upgrades_it(
-    cluster, released_with_block_volumes, tmp_path
-):
-    old = install(released_with_block_volumes, tmp_path / "old")
+def test_a_mount_moves_to_the_installation_that_upgrades_it(cluster, released_previous, tmp_path):
+    old = install(released_previous, tmp_path / "old")
     new = install(ROOT, tmp_path / "new")
     cluster.init().up()
     cluster.dfs("volume", "create", "v")
@@ -133,7 +131,7 @@ def test_a_mount_moves_to_the_installation_that_upgrades_it(
             os.kill(server, signal.SIGKILL)
             os.fsync(log.fileno())
             assert interpreter_of(supervisors["upgraded"]) == new
-        assert [x["release"] for x in upgrade(cluster)["clients"]] == ["0.6.0", VERSION]
+        assert [x["release"] for x in upgrade(cluster)["clients"]] == ["0.7.0", VERSION]
         dfs(old, "mount", "--upgrade", "v", tmp_path / "other")
         assert interpreter_of(supervisors["other"]) == old
         assert (tmp_path / "other/log").read_bytes() == b"before and after"

@@ -17,7 +17,7 @@ from tests.support import released
 from tests.support.clusters.localcluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[3]
-RELEASES = ("eacc23f", "7bc1a43", "c120a5b", "289427f", "7cfa7bd", "0f38d05")
+RELEASES = ("eacc23f", "7bc1a43", "c120a5b", "289427f", "7cfa7bd", "0f38d05", "fe8673c")
 
 # Hooks through which the parts of a session drove its lease.  docs/reference/python-lower-level.md names them.
 WITHDRAWN = {

@@ -8,7 +8,7 @@ from tests.support.clusters.localcluster import LocalCluster
 from tests.support.services.s3gateway import GatewayProcess, add_user, refused
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.realtime, pytest.mark.full]
+pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 
 
 def test_a_released_cluster_stores_and_revokes_keys(tmp_path, released_with_survive):

@@ -15,7 +15,7 @@ from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.waiting import wait_until
 from tests.support.workloads.maildir import deliver_everywhere
 
-pytestmark = [pytest.mark.mount, pytest.mark.full]
+pytestmark = [pytest.mark.mount, pytest.mark.slow]
 
 DIRECTORIES = ("tmp", "new")
 
@@ -66,7 +66,6 @@ def test_an_old_mount_ends_the_sharing_and_misses_no_file(cluster, released_with
     assert_sound(cluster, "mail", old)
 
 
-@pytest.mark.slow
 def test_sharing_waits_for_the_last_node_and_survives_a_downgrade(
     cluster, released_with_sites, tmp_path
 ):

@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -71,7 +72,14 @@ def create_and_delete_volume(cluster):
 
 
 @pytest.mark.full
-def test_a_released_cluster_is_upgraded_and_downgraded_under_load(released, tmp_path):
+@pytest.mark.old_release
+@pytest.mark.parametrize(
+    "programs",
+    [pytest.param("released", marks=pytest.mark.slow), "released_previous"],
+    ids=["0.1", "0.7"],
+)
+def test_a_released_cluster_is_upgraded_and_downgraded_under_load(programs, request, tmp_path):
+    released = request.getfixturevalue(programs)
     original = tmp_path / "original"
     original.write_bytes(os.urandom(9 << 20))
     cluster = Versions(tmp_path)
@@ -125,6 +133,36 @@ def test_a_released_cluster_is_upgraded_and_downgraded_under_load(released, tmp_
 
 
 @pytest.mark.full
+def test_the_files_and_keys_of_the_first_release_open_whole(released, tmp_path):
+    original = tmp_path / "original"
+    original.write_bytes(Random(1).randbytes(9 << 20))
+    cluster = Versions(tmp_path, nodes=1)
+    cluster.tree = released
+    try:
+        cluster.init().up()
+        cluster.dfs("volume", "create", "v", "--quota-files", "100000")
+        mount = cluster.mount("v", tmp_path / "mnt", "--xattrs")
+        fill(mount / "made", original)
+        made = look(mount / "made")
+        cluster.dfs("kv", "put", "colour", "blue")
+        cluster.dfs("kv", "put", "gone", "soon")
+        cluster.dfs("kv", "delete", "gone")
+        cluster.umount(mount)
+        cluster.down()
+
+        cluster.tree = ROOT
+        cluster.up()
+        cluster.mount("v", mount, "--xattrs")
+        assert look(mount / "made") == made
+        assert filecmp.cmp(original, mount / "made/large", shallow=False)
+        assert cluster.dfs("kv", "get", "colour").stdout.strip() == "blue"
+        assert cluster.dfs("kv", "get", "gone", check=False).returncode == 1
+        cluster.dfs("fsck", "--all-copies", "v")
+    finally:
+        cluster.destroy()
+
+
+@pytest.mark.full
 def test_space_of_data_deleted_by_the_released_version_is_reclaimed(released, tmp_path):
     kept, gone = tmp_path / "kept", tmp_path / "gone"
     kept.write_bytes(os.urandom(3 << 20))
@@ -172,7 +210,7 @@ def stored(cluster):
     return sum(n["roles"]["chunkserver"]["chunk_bytes"] for n in cluster.status()["nodes"])
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_mounts_of_both_versions_share_a_volume(released, tmp_path):
     """Old and new mounts share open files and append to them, on nodes of either version."""
     cluster = Versions(tmp_path)
@@ -252,11 +290,12 @@ def one_node(tmp_path_factory, released_with_survive):
 @pytest.mark.parametrize(
     "release",
     [
-        pytest.param("released_with_survive", marks=pytest.mark.full),
-        pytest.param("released_with_sites", marks=pytest.mark.full),
-        pytest.param("released_with_keyspaces", marks=pytest.mark.full),
-        pytest.param("released_with_fences", marks=pytest.mark.full),
-        "released_with_block_volumes",
+        pytest.param("released_with_survive", marks=pytest.mark.slow),
+        pytest.param("released_with_sites", marks=pytest.mark.slow),
+        pytest.param("released_with_keyspaces", marks=pytest.mark.slow),
+        pytest.param("released_with_fences", marks=pytest.mark.slow),
+        pytest.param("released_with_block_volumes", marks=pytest.mark.slow),
+        "released_previous",
     ],
 )
 def test_a_surviving_mount_of_a_release_is_taken_over(one_node, release, request, tmp_path, how):

@@ -1,4 +1,4 @@
-"""What releases 0.3 to 0.6 stored with their features is usable after a rolling upgrade."""
+"""What releases 0.3 to 0.7 stored with their features is usable after a rolling upgrade."""
 
 import contextlib
 import errno
@@ -33,6 +33,7 @@ from tests.support.services.s3gateway import GatewayProcess, add_user
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
+NEEDS_BLOCK_VOLUMES = pytest.mark.needs("loop", "separate memory", "mkfs.ext4")
 LARGE = Random(1).randbytes(1 << 20)
 PAGE = 8 << 10
 OBJECT = {"Bucket": "objects", "Key": "object"}
@@ -434,19 +435,24 @@ def budgets_and_rotations(cluster, place):
     )
 
 
+@contextlib.contextmanager
+def paused_collector(cluster):
+    cluster.dfs("gc", "pause")
+    yield
+    assert "paused" in cluster.dfs("gc", "status").stdout
+    cluster.dfs("gc", "resume")
+
+
 @pytest.mark.parametrize(
     ("release", "programs"),
     [
         ("0.3", "released_with_sites"),
         ("0.4", "released_with_keyspaces"),
         ("0.5", "released_with_fences"),
-        pytest.param(
-            "0.6",
-            "released_with_block_volumes",
-            marks=pytest.mark.needs("loop", "separate memory", "mkfs.ext4"),
-        ),
+        pytest.param("0.6", "released_with_block_volumes", marks=NEEDS_BLOCK_VOLUMES),
+        pytest.param("0.7", "released_previous", marks=NEEDS_BLOCK_VOLUMES),
     ],
-    ids=["0.3", "0.4", "0.5", "0.6"],
+    ids=["0.3", "0.4", "0.5", "0.6", "0.7"],
 )
 def test_the_data_of_a_release_survives_a_rolling_upgrade(
     release, programs, request, peer, tmp_path
@@ -482,6 +488,8 @@ def test_the_data_of_a_release_survives_a_rolling_upgrade(
             block_volumes(cluster, tmp_path),
             budgets_and_rotations(cluster, tmp_path),
         )
+    if release == "0.7":
+        features.append(paused_collector(cluster))
     try:
         cluster.init().up()
         assert releases() == {release}

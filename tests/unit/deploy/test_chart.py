@@ -1,7 +1,7 @@
 """The Helm chart, rendered by Helm: new installations, every value, and upgrades.
 
 `render` returns the objects by "Kind/name". The keys of `PORTS` are the two daemon roles. The
-commits 7bc1a43, c120a5b, 289427f, 7cfa7bd and 0f38d05 are the releases 0.2 to 0.6. Copying an old
+commits 7bc1a43, c120a5b, 289427f, 7cfa7bd, 0f38d05 and fe8673c are the releases 0.2 to 0.7. Copying an old
 `values.yaml` into the new chart imitates `helm upgrade --reuse-values`.
 """
 
@@ -474,7 +474,7 @@ def test_mount_metrics_reach_only_prometheus(metrics):
         "",
         *(
             pytest.param(c, marks=pytest.mark.full)
-            for c in ("7bc1a43", "c120a5b", "289427f", "7cfa7bd", "0f38d05")
+            for c in ("7bc1a43", "c120a5b", "289427f", "7cfa7bd", "0f38d05", "fe8673c")
         ),
     ],
 )
@@ -501,7 +501,9 @@ def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    "release", ["c120a5b", "289427f", "7cfa7bd", "0f38d05"], ids=["0.3", "0.4", "0.5", "0.6"]
+    "release",
+    ["c120a5b", "289427f", "7cfa7bd", "0f38d05", "fe8673c"],
+    ids=["0.3", "0.4", "0.5", "0.6", "0.7"],
 )
 @pytest.mark.old_release
 def test_an_upgrade_keeps_immutable_fields_and_chosen_values(tmp_path, release):
