@@ -74,15 +74,13 @@ class DockerVolumeRecord:
 class DockerVolumeList(dict[str, DockerVolumeRecord]):
     """Docker's volumes by name, stored in a file.
 
-    `receipts` has the names that own their volume in the cluster (see `dockervolume.create`).
     `earlier` has each volume's IDs from before the engine's start, for which no Unmount may come.
-    The file stores both apart from the volumes, because 0.2 refuses unknown fields in a volume.
+    The file stores them apart from the volumes, because 0.2 refuses unknown fields in a volume.
     """
 
     def __init__(self, path: Path, boot: str | None = None) -> None:
         """Read the file, and drop the mount IDs of an earlier boot.  Raises `ConfigError`."""
         super().__init__()
-        self.receipts: dict[str, str] = {}
         self.earlier: dict[str, set[str]] = {}
         self._path = path
         self._boot = BOOT_ID.read_text().strip() if boot is None else boot
@@ -93,7 +91,6 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
                 self.update(
                     {name: DockerVolumeRecord(**known) for name, known in value["volumes"].items()}
                 )
-                self.receipts.update(value.get("receipts", {}))
                 self.earlier = {name: set(ids) for name, ids in value.get("earlier", {}).items()}
         except FileNotFoundError:
             return
@@ -112,7 +109,6 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
         """Save the list; raises `DiskFull` or `DfsError`."""
         volumes = {name: asdict(known) for name, known in self.items()}
         value = {"format": FORMAT, "boot": self._boot, "volumes": volumes}
-        value["receipts"] = self.receipts
         if earlier := {name: sorted(ids) for name, ids in self.earlier.items() if ids}:
             value["earlier"] = earlier
         write_json(self._path, value, "the list of Docker's volumes")
@@ -122,8 +118,7 @@ class DockerVolumeList(dict[str, DockerVolumeRecord]):
 class DockerBackend:
     """The plugin's access to the cluster and to containers, which tests replace."""
 
-    create: Callable[[DockerVolumeSpec], Awaitable[str]]  # see `dfs.mountservice.dockervolume`
-    delete: Callable[[DockerVolumeSpec, str], Awaitable[None]]  # likewise
+    create: Callable[[DockerVolumeSpec], Awaitable[None]]  # see `dfs.mountservice.dockervolume`
     seen: Callable[[str], Awaitable[bool]]  # whether a container uses the mount at a target
 
 
@@ -244,15 +239,17 @@ class DockerPlugin:
                     )
                 return {}
             spec.check()
-            if receipt := await self._backend.create(spec):
-                self._volumes.receipts[name] = receipt
+            await self._backend.create(spec)
             created = datetime.fromtimestamp(self._clock.time_ns() // 10**9, UTC).isoformat()
             self._volumes[name] = DockerVolumeRecord(options, created)
             self._volumes.write()
             return {}
 
     async def remove(self, value: object) -> DockerReply:
-        """Forget a name; a volume that was created here is deleted with its last name here."""
+        """Forget a name, and leave its volume in the cluster.
+
+        No machine can tell whether another one has a name for the volume, or will create one.
+        """
         name = _checked(value)["Name"]
         async with self._locked(name):
             record = self._record(name)
@@ -263,32 +260,15 @@ class DockerPlugin:
                 await self._manager.detach(self._target(name), WAIT)
                 record.ids.clear()
                 self._released.discard(name)
-            spec = parse(name, record.options)
-            receipts = self._volumes.receipts
-            if name not in receipts:
-                log.info(
-                    "removed the Docker volume %s; volume %s stays in the cluster",
-                    name,
-                    spec.name,
-                )
-            elif other := self._other_name(name, spec):
-                log.info("volume %s stays in the cluster until %s is removed", spec.name, other)
-                receipts[other] = receipts[name]
-            else:
-                await self._backend.delete(spec, receipts[name])
-            receipts.pop(name, None)
             del self._volumes[name]
             self._volumes.write()
             _remove_mount_point(self._target(name))
+            log.info(
+                "removed the Docker volume %s; its data stays until `dfs volume delete %s`",
+                name,
+                parse(name, record.options).name,
+            )
             return {}
-
-    def _other_name(self, name: str, wanted: DockerVolumeSpec) -> str | None:
-        """Another name on this machine for the same volume, or for a folder of it."""
-        for other, record in self._volumes.items():
-            owns_none = other != name and other not in self._volumes.receipts
-            if owns_none and parse(other, record.options).name == wanted.name:
-                return other
-        return None
 
     async def path(self, value: object) -> DockerReply:
         """Return the mount point of a volume, or "" if it is not mounted."""

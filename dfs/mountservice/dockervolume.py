@@ -1,7 +1,6 @@
-"""The options of `docker volume create -d dfs`, and creating and deleting such volumes."""
+"""The options of `docker volume create -d dfs`, and creating such volumes."""
 
 import hashlib
-import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -80,18 +79,8 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     return DockerVolumeSpec(volume, params, mode, mount_options, cluster)
 
 
-def _receipt(volume_id: bytes) -> str:
-    """What the plugin stores locally as proof that it created a volume.
-
-    Nothing in the cluster can prove that: clones inherit parameters, names are reused, and machines
-    may have the same host name.  The host name is included so that a copy of this machine's disk
-    under another name owns nothing.
-    """
-    return f"{volume_id.hex()}@{os.uname().nodename}"
-
-
-async def create(file: Path, wanted: DockerVolumeSpec) -> str:
-    """Create the volume unless it exists; returns a receipt for `delete`, or "" if it existed.
+async def create(file: Path, wanted: DockerVolumeSpec) -> None:
+    """Create the volume unless it exists.
 
     An existing volume is used unchanged.  Raises `AlreadyExists` if its limits differ from the
     requested ones, and `VolumeNotFound` if the request names a folder of a missing volume, or a
@@ -110,7 +99,8 @@ async def create(file: Path, wanted: DockerVolumeSpec) -> str:
         try:
             if not (colon or lacks_size):
                 async with registry(cluster) as volumes:
-                    return _receipt((await volumes.create_prepared(name, params)).volume_id)
+                    await volumes.create_prepared(name, params)
+                return
         except AlreadyExists, Forbidden:
             pass  # a user who may not create volumes may still have a grant for this one
         try:
@@ -129,23 +119,3 @@ async def create(file: Path, wanted: DockerVolumeSpec) -> str:
                 f"volume {name} already exists with a different {', '.join(other)}: omit that"
                 f" option, and change the setting with `dfs volume set {name}`"
             )
-        return ""
-
-
-async def delete(file: Path, wanted: DockerVolumeSpec, receipt: str) -> None:
-    """Delete the volume if it is still the one for which `create` returned the receipt.
-
-    Raises `InUse` if any machine uses it, or if it has snapshots, mirrors or sites.
-    """
-    from dfs.client.diagnosis import reached
-    from dfs.client.opening import registry
-
-    by = f"docker volume rm on {os.uname().nodename}"
-    async with reached(file) as cluster:
-        try:
-            async with registry(cluster) as volumes:
-                info = await volumes.find_any_state(wanted.name)
-                if _receipt(info.volume_id) == receipt:
-                    await volumes.delete(info.name, by=by, volume_id=info.volume_id)
-        except VolumeNotFound, Forbidden:
-            return

@@ -52,7 +52,7 @@ from dfs.base.clock import SystemClock
 from dfs.daemon.metrics import MetricsServer
 from dfs.errors import ConfigError, DfsError, InvalidArgument
 from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
-from dfs.mountservice.dockervolume import create, delete
+from dfs.mountservice.dockervolume import create
 from dfs.mountservice.fence_reports import FenceReporter
 from dfs.mountservice.machine import LocalMountBackend
 from dfs.mountservice.manager import MountManager
@@ -206,7 +206,6 @@ def run(
         volumes = DockerVolumeList(state / "docker.json")
         docker_backend = DockerBackend(
             lambda wanted: create(machine.cluster_file(wanted.cluster), wanted),
-            lambda wanted, receipt: delete(machine.cluster_file(wanted.cluster), wanted, receipt),
             machine.is_in_container,
         )
         plugin = DockerPlugin(manager, volumes, state / "docker", docker_backend, clock)

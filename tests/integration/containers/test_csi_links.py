@@ -11,8 +11,7 @@ from dfs.csi.named_locks import NamedLocks
 from dfs.csi.protocol import CLASSES
 from dfs.csi.requests import CLAIM
 from dfs.csi.volumes import VolumeController
-from dfs.errors import InUse, Unreachable
-from dfs.mountservice import dockervolume
+from dfs.errors import Unreachable
 from tests.support.clusters.localcluster import LocalCluster
 from tests.support.services.csidriver import GIB, WRITER, Pod, mode, running
 
@@ -146,18 +145,6 @@ def test_a_block_claim_fails_over(pair):
     pod = Pod(busan, "shop.disk", "disk", ext4).stage()
     assert (pod.publish() / "table").read_text() == "rows"
     pod.end()
-
-
-def test_docker_leaves_the_links_to_the_operator(pair):
-    seoul, busan, _ = pair
-    arguments = seoul.cluster.dir / "cluster.json", dockervolume.parse("box", {})
-    receipt = trio.run(dockervolume.create, *arguments)
-    seoul.cluster.dfs("mirror", "add", "box", "spare", "--to", busan.cluster.dir)
-    with pytest.raises(InUse, match="dfs mirror remove box"):
-        trio.run(dockervolume.delete, *arguments, receipt)
-    seoul.cluster.dfs("mirror", "remove", "box")
-    trio.run(dockervolume.delete, *arguments, receipt)
-    assert "box" in set(names(busan)) - set(names(seoul))
 
 
 def test_an_unreachable_peer_stops_creation_but_not_deletion(pair, monkeypatch):

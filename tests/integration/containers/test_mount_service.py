@@ -357,23 +357,12 @@ def test_the_plugin_serves_the_volume_calls_of_docker(service):
     assert call("Get", Name="asked")["Volume"]["Mountpoint"] == ""
     call("Remove", Name="asked")
     assert "no volume asked" in refused("Get", Name="asked")
-    assert "asked" not in service.cluster.dfs("volume", "list").stdout
+    assert service.cluster.dfs("cat", "asked:/file").stdout == "kept"  # for other machines
 
     service.cluster.dfs("volume", "create", "known")
     assert "a different quota_bytes" in refused("Create", Name="known", Opts={"size": "1GiB"})
     call("Create", Name="known")
     call("Remove", Name="known")
-    assert "known" in service.cluster.dfs("volume", "list").stdout
-
-    # A clone of a volume that Docker created is not Docker's, even under the original's name.
-    call("Create", Name="original")
-    service.cluster.dfs("volume", "clone", "original", "cloned")
-    service.cluster.dfs("volume", "delete", "--yes", "original")
-    service.cluster.dfs("volume", "clone", "cloned", "original")
-    call("Create", Name="cloned")
-    for name in ("cloned", "original"):
-        call("Remove", Name=name)
-    assert {"cloned", "original"} <= set(service.cluster.dfs("volume", "list").stdout.split())
 
 
 @pytest.mark.full
@@ -409,7 +398,7 @@ def test_containers_share_a_volume_and_survive_process_kills(service, engine):
     docker("rm", "-f", "two")
     assert not mounts_at(where)
     docker("volume", "rm", "data")
-    assert "data" not in service.cluster.dfs("volume", "list").stdout
+    assert service.cluster.dfs("cat", "data:/log").stdout == "first\n"
 
 
 @pytest.mark.full

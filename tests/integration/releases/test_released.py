@@ -24,6 +24,8 @@ WITHDRAWN = {
     f"dfs.client.session Session.{name}"
     for name in ("absorb", "end_lease", "heard", "lease", "returned")
 }
+# Docker's plugin deletes no volume.
+WITHDRAWN_FUNCTIONS = {"dfs.mountservice.dockervolume.delete"}
 # No signature can show that both names of its last argument work. The last test here calls it.
 RENAMED_ARGUMENT = {"dfs.client.chunkio ChunkClient.proven"}
 
@@ -69,7 +71,7 @@ def test_error_classes_keep_their_codes_and_bases():
 
 @pytest.mark.needs("pyfuse3")
 def test_modules_functions_and_classes_still_import():
-    assert set().union(*map(released.missing_names, recorded("module"))) == set()
+    assert set().union(*map(released.missing_names, recorded("module"))) == WITHDRAWN_FUNCTIONS
 
 
 @pytest.mark.needs("pyfuse3")

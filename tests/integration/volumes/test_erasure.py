@@ -100,11 +100,11 @@ def test_a_scheme_that_cannot_work_is_refused(cluster):
 def test_docker_creates_a_volume_with_a_scheme(cluster):
     def create(**options):
         wanted = dockervolume.parse("docker", options)
-        return trio.run(dockervolume.create, cluster.dir / "cluster.json", wanted)
+        trio.run(dockervolume.create, cluster.dir / "cluster.json", wanted)
 
-    assert create(erasure="4+2")
+    create(erasure="4+2")
     assert "erasure coding 4+2" in cluster.dfs("volume", "info", "docker").stdout
-    assert not create(erasure="4+2")
+    create(erasure="4+2")
     with pytest.raises(AlreadyExists, match="different erasure"):
         create(erasure="2+1")
     with pytest.raises(InvalidArgument, match="cannot be used together"):

@@ -2,7 +2,6 @@
 
 import json
 from contextlib import asynccontextmanager
-from itertools import permutations
 
 import pytest
 import trio
@@ -42,14 +41,7 @@ class Machine(FakeMachine):
 
     async def create(self, wanted):
         await trio.lowlevel.checkpoint()
-        existed = wanted.name in self.volumes
         self.volumes.add(wanted.name)
-        return "" if existed else f"receipt for {wanted.name}"
-
-    async def delete(self, wanted, receipt):
-        await trio.lowlevel.checkpoint()
-        assert receipt == f"receipt for {wanted.name}"
-        self.volumes.remove(wanted.name)
 
     async def seen(self, target):
         await trio.lowlevel.checkpoint()
@@ -69,7 +61,7 @@ def serving(tmp_path, machine):
     async def start(boot="boot"):
         async with keeping(tmp_path / "mounts.json", machine, boot) as keeper:
             volumes = DockerVolumeList(tmp_path / "docker.json", boot)
-            around = DockerBackend(machine.create, machine.delete, machine.seen)
+            around = DockerBackend(machine.create, machine.seen)
             plugin = DockerPlugin(keeper, volumes, tmp_path / "docker", around, SystemClock())
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(plugin.run)
@@ -106,7 +98,6 @@ async def test_a_volume_is_mounted_for_the_first_container_and_unmounted_after_t
         assert volume["Name"] == "photos"
         assert volume["Status"] == {"volume": "photos", "mode": "exclusive", "containers": 0}
         await engine.call("Remove", Name="photos")
-        assert machine.volumes == set()
         assert "there is no volume photos" in await engine.refused("Get", Name="photos")
 
 
@@ -222,7 +213,7 @@ async def test_a_mount_that_was_never_released_does_not_block_volume_removal(ser
         await engine.call("Create", Name="photos")
         await engine.call("Mount", Name="photos", ID="a")
         await engine.call("Remove", Name="photos")
-        assert (machine.there, machine.volumes) == ({}, set())
+        assert machine.there == {}
 
 
 async def test_a_mount_that_fails_leaves_no_id(serving, machine):
@@ -245,32 +236,21 @@ async def test_volumes_survive_a_reboot_and_mounts_do_not(serving, machine):
         assert machine.there == {}
 
 
-@pytest.mark.parametrize("order", list(permutations(("photos", "view", "part"))))
-async def test_a_volume_is_deleted_only_with_its_last_name(serving, machine, order):
-    async with serving() as engine:
-        await engine.call("Create", Name="photos")
-        await engine.call("Create", Name="view", Opts={"volume": "photos"})
-        await engine.call("Create", Name="part", Opts={"volume": "photos:/2020"})
-    for name in order:
-        assert machine.volumes == {"photos"}
-        async with serving() as engine:
-            await engine.call("Remove", Name=name)
-    assert machine.volumes == set()
-
-
-async def test_a_volume_without_a_receipt_is_never_deleted(serving, machine, tmp_path):
-    """Neither one that existed before, nor one in the list of a version without receipts."""
-    machine.volumes = {"old", "foreign"}
+async def test_removal_forgets_only_the_name_even_of_a_volume_that_release_0_7_owned(
+    serving, machine, tmp_path
+):
+    machine.volumes = {"old"}
     old = {"options": {}, "created": "2026-01-01T00:00:00+00:00", "ids": []}
-    listed = {"format": 1, "boot": "boot", "volumes": {"old": old}}
+    listed = {"format": 1, "boot": "boot", "volumes": {"old": old}, "receipts": {"old": "00@host"}}
     (tmp_path / "docker.json").write_text(json.dumps(listed))
     async with serving() as engine:
-        await engine.call("Create", Name="foreign")
+        await engine.call("Create", Name="new")
         assert json.loads((tmp_path / "docker.json").read_text())["volumes"]["old"] == old
-        for name in ("old", "foreign"):
+        for name in ("old", "new"):
             await engine.call("Remove", Name=name)
+    async with serving() as engine:
         assert (await engine.call("List"))["Volumes"] == []
-    assert machine.volumes == {"old", "foreign"}
+    assert machine.volumes == {"old", "new"}
 
 
 async def test_a_volume_that_could_never_be_mounted_is_not_created(serving, machine):
