@@ -43,6 +43,7 @@ class MountArguments:
     noexec: bool
     dev: bool
     suid: bool
+    snapshots: bool
     hide_snapshots: bool
     require_encryption: bool
     root_squash: bool

@@ -30,7 +30,7 @@ from dfs.client.diagnosis import reached
 from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.hard.outages import OUTAGE_ERRORS
-from dfs.client.history.browsing import BrowsingFileSystem
+from dfs.client.history.browsing import BrowsingFileSystem, UnreachableHistoryFileSystem
 from dfs.client.opening import open_volume
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.recovery import SessionRecovery
@@ -219,6 +219,17 @@ def _session_files(
     return session_files(directory, arguments.volume, inherited)
 
 
+def _file_system_class(
+    arguments: MountArguments, recovery: MountRecovery | None
+) -> type[FileSystem]:
+    if arguments.at or arguments.hide_snapshots:
+        return FileSystem
+    if arguments.snapshots:
+        return BrowsingFileSystem
+    # COMPAT(0.7): an earlier process of this mount may have provided `.snapshots` unasked.
+    return FileSystem if recovery is None or recovery.device < 0 else UnreachableHistoryFileSystem
+
+
 def _volume_opener(
     cluster: Cluster,
     arguments: MountArguments,
@@ -227,7 +238,7 @@ def _volume_opener(
     recovery: MountRecovery | None,
 ) -> Callable[[], contextlib.AbstractAsyncContextManager[Volume]]:
     """Return a function that makes one attempt to open the volume."""
-    fs_class = FileSystem if arguments.at or arguments.hide_snapshots else BrowsingFileSystem
+    fs_class = _file_system_class(arguments, recovery)
     kernel_times = InitFeature.WRITEBACK_CACHE in cache_features(arguments, recovery)
     return partial(
         open_volume,

@@ -19,6 +19,7 @@ REFUSED = {
 IMPLIED = {
     *("--exclusive", "--hard", "--survive", "--hide-snapshots", "--image", "--transport"),
     *("--writeback-cache", "--trust-page-cache", "--syncfs", "--xattrs", "--acls"),
+    "--snapshots",  # ignored, so that `dfs.toml` can ask for it for all other volumes
 }
 
 

@@ -198,7 +198,12 @@ MOUNT_OPTIONS = (
         " become root on this machine.",
         negative="nosuid",
     ),
-    _switch("hide-snapshots", "Do not provide the directory .snapshots, not even to root."),
+    _switch(
+        "snapshots",
+        "Provide the directory .snapshots, in which programs can read the earlier and the deleted"
+        " files of their user.",
+    ),
+    _switch("hide-snapshots", "Do not provide the directory .snapshots, which is the default."),
     _switch("require-encryption", "Refuse to mount a volume that is not encrypted."),
     _switch("root-squash", "Treat requests from root as requests from an anonymous user."),
     MountOptionSpec(
@@ -255,6 +260,7 @@ CONFLICTS = (
     ("at", "exclusive"),
     ("root_squash", "exclusive"),
     ("at", "survive"),
+    ("snapshots", "hide_snapshots"),
     ("gid", "root_squash"),
     ("gid", "map_gid"),
     ("gid", "acls"),

@@ -94,6 +94,7 @@ class Rig:
     def mount(self, mount):
         self.path(mount).mkdir(exist_ok=True)
         arguments = [*mount.options, "--pid-file", self.pid_file(mount.name), mount.volume.name]
+        arguments.append("--snapshots")
         if "disk_cache" in self._model.features:
             arguments += ["--cache-dir", self.cache_dir]
         key = mount.volume.settings["key"]

@@ -61,7 +61,7 @@ def snapshot(sides, volume, where):
 
 def home(sides, volume, *options):
     """Return a mount with alice's files in it, and the path of a snapshot of them."""
-    where = sides.mount(volume, *options, params=ONLY_OURS | {"acls": True})
+    where = sides.mount(volume, "--snapshots", *options, params=ONLY_OURS | {"acls": True})
     where.chmod(0o777)
     made = run(ALICE, where, "umask 022; mkdir -p a/d && echo secret > a/d/f && ln -s f a/d/l")
     assert made.returncode == 0, made.stderr
@@ -118,7 +118,7 @@ def test_root_of_a_user_namespace_reads_only_the_files_of_that_namespace(sides):
 
 def test_squashed_root_is_checked_as_the_anonymous_user(sides):
     where, then = home(sides, "squashed")
-    squashed = sides.mount("squashed", "--root-squash")
+    squashed = sides.mount("squashed", "--snapshots", "--root-squash")
     assert readers(squashed, f"{then}/a/d/f") == [0, ALICE, BOB, OUTSIDER]
     (where / "a/d/f").chmod(0o600)
     assert readers(squashed, f"{then}/a/d/f") == [ALICE]
@@ -128,7 +128,8 @@ def test_squashed_root_is_checked_as_the_anonymous_user(sides):
 def test_the_group_of_a_mount_with_gid_restores_the_files_of_other_groups(sides):
     where, then = home(sides, "grouped")
     (where / "a/d/f").unlink()
-    assert readers(sides.mount("grouped", f"--gid={TEAM}"), f"{then}/a/d/f") == [0, ALICE, BOB]
+    grouped = sides.mount("grouped", "--snapshots", f"--gid={TEAM}")
+    assert readers(grouped, f"{then}/a/d/f") == [0, ALICE, BOB]
 
 
 @pytest.mark.kernel_transport("libfuse 3.14 does not know FUSE_ALLOW_IDMAP")
@@ -147,7 +148,7 @@ def test_the_owner_restores_through_an_idmapped_mount(sides, tmp_path):
 def test_a_caller_outside_the_pid_namespace_reads_nothing_that_was_closed(sides, tmp_path):
     where, then = home(sides, "pidless")
     command = ["unshare", "--pid", "--fork", "--kill-child", sys.executable, "-m", "dfs.cli.main"]
-    command += ["mount", "--foreground", "pidless", tmp_path]
+    command += ["mount", "--foreground", "--snapshots", "pidless", tmp_path]
     with subprocess.Popen(command, env=sides.cluster.env) as process:
         try:
             wait_until(lambda: mounts_at(str(tmp_path)), 60, "the mount")
@@ -160,11 +161,12 @@ def test_a_caller_outside_the_pid_namespace_reads_nothing_that_was_closed(sides,
                 process.wait(60)
 
 
-@pytest.mark.parametrize("options", [(), ("--survive",)], ids=["plain", "survive"])
-@pytest.mark.full
-def test_a_mount_can_hide_the_directory(sides, options):
-    assert (sides.mount("hiding") / ".snapshots").is_dir()
-    assert not (sides.mount("hiding", "--hide-snapshots", *options) / ".snapshots").exists()
+def test_only_a_mount_that_asks_for_it_has_the_directory(sides):
+    asking, then = home(sides, "asking")
+    assert (asking / then).is_dir()
+    plain = sides.mount("asking")
+    assert (plain / "a/d/f").exists()
+    assert not (plain / ".snapshots").exists()
 
 
 def tree(top):
@@ -205,7 +207,7 @@ def change(random, top):
 @pytest.mark.parametrize("seed", range(4))
 def test_readers_of_a_snapshot_are_those_of_both_then_and_today(sides, seed):
     random = Random(seed)
-    where = sides.mount("random", params=ONLY_OURS | {"acls": True})
+    where = sides.mount("random", "--snapshots", params=ONLY_OURS | {"acls": True})
     top = where / f"seed{seed}"
     for names in itertools.product("abc", "de", "fghi"):
         top.joinpath(*names[:2]).mkdir(parents=True, exist_ok=True)

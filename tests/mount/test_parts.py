@@ -152,7 +152,7 @@ def test_cp_of_a_gibibyte_sends_nothing(sides):
 
 
 def test_copy_file_range_from_a_snapshot_copies_the_data(sides):
-    where = sides.mount("parts")
+    where = sides.mount("parts", "--snapshots")
     (where / "old").write_bytes(b"x" * MIB)
     sides.cluster.dfs("snapshot", "create", "parts", "before")
     past = where / ".snapshots/before/old"

@@ -147,7 +147,7 @@ def test_versions_are_listed_compared_and_restored(photos):
 
 def test_mounts_show_history_in_a_hidden_directory(photos, tmp_path):
     cluster, first = photos
-    where = cluster.mount("photos", tmp_path / "live")
+    where = cluster.mount("photos", tmp_path / "live", "--snapshots")
     try:
         past, time = where / ".snapshots", utc_name(first.time)
         assert ".snapshots" not in os.listdir(where)
@@ -186,7 +186,7 @@ def test_a_subdirectory_mount_shows_only_its_own_history(photos, tmp_path):
         volume.write_text("team/plan", "old")
         cluster.ask(lambda c: keep(c, "photos", "planned"))
         volume.remove("team/plan")
-    where = cluster.mount("photos:/team", tmp_path / "team")
+    where = cluster.mount("photos:/team", tmp_path / "team", "--snapshots")
     try:
         assert os.listdir(where / ".snapshots") == ["planned"]
         assert os.listdir(where / ".snapshots/planned") == ["plan"]

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.mount
 @pytest.mark.parametrize("options", [(), ("--exclusive",)], ids=["shared", "exclusive"])
 def test_a_new_snapshot_appears_at_once(sides, options):
     volume = f"appearing{len(options)}"
-    snapshots = sides.mount(volume, *options) / ".snapshots"
+    snapshots = sides.mount(volume, "--snapshots", *options) / ".snapshots"
     assert not (snapshots / "found").exists()
     sides.cluster.dfs("snapshot", "create", volume, "found")
     assert (snapshots / "found").is_dir()

@@ -22,7 +22,7 @@ LISTED = sorted(f"entry-{number:0200}" for number in range(300))  # more than on
 @pytest.fixture(scope="module")
 def mount(sides):
     """A mount whose snapshot `then` has the files `d/A` and `d/B`, and the directory `many`."""
-    mount = Mount(sides, "references")
+    mount = Mount(sides, "references", "--snapshots")
     (mount.where / "d").mkdir()
     (mount.where / "many").mkdir()
     for name in "AB":
@@ -33,7 +33,7 @@ def mount(sides):
     for name in "AB":
         (mount.where / "d" / name).write_bytes(b"now")
     yield mount
-    sides.umount("references", "--survive")
+    sides.umount("references", "--survive", "--snapshots")
     assert "sound" in sides.cluster.dfs("fsck", "references").stdout
 
 

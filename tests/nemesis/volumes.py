@@ -59,7 +59,7 @@ def audit(
     for snapshot, taken in snapshots.items():
         views[snapshot] = Ledger(ledger.directory, ledger.machine, as_of=taken)
     if name in PROGRAMS:
-        root = cluster.mount(name, cluster.rig.base / name / "mount", "--hard")
+        root = cluster.mount(name, cluster.rig.base / name / "mount", "--hard", "--snapshots")
         for snapshot, view in views.items():
             for program in PROGRAMS[name]:
                 program.audit(view, root / ".snapshots" / snapshot if snapshot else root)

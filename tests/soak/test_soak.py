@@ -44,7 +44,7 @@ class SoakRun:
         path = f"{Path(__file__).parent / 'probe'}:{ROOT}"
         with mock.patch.dict(cluster.env, PYTHONPATH=path, DFS_CENSUS=str(base)):
             cluster.up().dfs("volume", "create", "--history", "none", HOME)
-            options = ("--hard", "--cache", 4)
+            options = ("--hard", "--cache", 4, "--snapshots")
             plain = cluster.mount(HOME, base / "plain", *options)
             surviving = cluster.mount(HOME, base / "surviving", "--survive", *options)
             gateway = stack.enter_context(GatewayProcess(cluster))

@@ -65,8 +65,8 @@ async def _resolve(fs: FileSystem, place: VolumeLocation, *, follow: bool) -> At
         then = time_of(fs)
         if e.errno == errno.ENOENT and place.path.split(b"/")[1] == PAST:
             raise FsError(
-                f"{place}: the .snapshots directory exists only in mounts; list restore points "
-                f"with `dfs history list {place.volume}` or "
+                f"{place}: the .snapshots directory exists only in mounts with --snapshots; list "
+                f"restore points with `dfs history list {place.volume}` or "
                 f"`dfs snapshot list {place.volume}`, and read them with --at",
                 e.errno,
             ) from e

@@ -54,6 +54,8 @@ class _Handle:
 class BrowsingFileSystem(FileSystem):
     """A `FileSystem` that adds the directory `.snapshots` to the root."""
 
+    _name: bytes | None = NAME
+
     def __init__(
         self, session: Session, chunks: ChunkStore, **options: Unpack[FileSystemOptions]
     ) -> None:
@@ -103,9 +105,8 @@ class BrowsingFileSystem(FileSystem):
         """See `FileSystem.find`."""
         if parent < HISTORY_INO:
             attr = await super().find(parent, name)
-            return (
-                self._top() if attr is None and (parent, name) == (self.mount_root, NAME) else attr
-            )
+            is_top = attr is None and (parent, name) == (self.mount_root, self._name)
+            return self._top() if is_top else attr
         if parent == TOP:
             return await self._find_state(name)
         place = self.numbers.resolve(parent)
@@ -141,9 +142,10 @@ class BrowsingFileSystem(FileSystem):
     async def _refuse_snapshots_dir(self, parent: int, name: bytes) -> None:
         """Raise EROFS for `.snapshots`, unless the root has a real entry of that name.
 
-        Only `dfs mkdir` or the library can create such an entry.
+        Commands, the library and mounts without `.snapshots` can create such an entry.
         """
-        if (parent, name) == (self.mount_root, NAME) and await super().find(parent, name) is None:
+        is_reserved = (parent, name) == (self.mount_root, self._name)
+        if is_reserved and await super().find(parent, name) is None:
             raise fs_error(errno.EROFS)
 
     async def rmdir(self, parent: int, name: bytes) -> Attr:
@@ -464,3 +466,12 @@ class BrowsingFileSystem(FileSystem):
         entries = await self._at(ino, lambda fs, inner: fs.list(inner, cookie, limit, taken))
         self.numbers.prune()
         return [(name, at, self._renumbered(attr, place)) for name, at, attr in entries]
+
+
+class UnreachableHistoryFileSystem(BrowsingFileSystem):
+    """Has no name `.snapshots`, but serves the files below it that programs already have open.
+
+    COMPAT(0.7): that release provides the directory by default, and its mounts can be upgraded.
+    """
+
+    _name = None

@@ -82,10 +82,10 @@ class Run:
         return self.dfs("stat", "--json", f"{VOLUME}:/{path}")["size"]
 
     @contextlib.contextmanager
-    def mounted(self):
+    def mounted(self, *options):
         """A new mount, so that its caches are cold."""
         (point := self.base / "mnt").mkdir(exist_ok=True)
-        self.dfs("mount", VOLUME, point)
+        self.dfs("mount", *options, VOLUME, point)
         try:
             yield point
         finally:
@@ -231,7 +231,7 @@ def seek(run):
 def snapshot(run):
     """Create a snapshot, change a file, and read the snapshot."""
     run.dfs("snapshot", "create", VOLUME, "before")
-    with run.mounted() as top:
+    with run.mounted("--snapshots") as top:
         path, data = run.contents.path(0), run.contents.data(0)
         (top / path).write_bytes(bytes(SMALL))
         assert (top / ".snapshots/before" / path).read_bytes() == data

@@ -74,7 +74,7 @@ class WrittenVolume:
 
     def assert_contents(self):
         """A new mount shows exactly the synced files and the snapshots."""
-        mount = self.cluster.mount("v", self.directory / "reader")
+        mount = self.cluster.mount("v", self.directory / "reader", "--snapshots")
         assert differences(read_tree(mount), self.files) == []
         assert sorted(os.listdir(mount / ".snapshots")) == sorted(self.snapshots)
         for name, files in self.snapshots.items():

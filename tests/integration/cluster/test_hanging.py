@@ -45,7 +45,7 @@ def test_programs_and_mounts_go_on_when_a_node_hangs(cluster, tmp_path):
     with dfs.blocking.open_volume(file, "v") as volume:
         volume.write_bytes("old", b"old")
     cluster.dfs("snapshot", "create", "v", "before")
-    mnt = cluster.mount("v", tmp_path / "m")
+    mnt = cluster.mount("v", tmp_path / "m", "--snapshots")
     took = {}
     for name in cluster.nodes:
         with hanging(cluster, name):

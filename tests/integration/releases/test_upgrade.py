@@ -345,3 +345,28 @@ def test_a_surviving_mount_of_a_release_is_taken_over(one_node, release, request
         cluster.umount(where)
     finally:
         cluster.tree = ROOT
+
+
+@pytest.mark.mount
+@pytest.mark.full
+def test_an_upgraded_mount_ends_its_snapshots_directory_and_keeps_open_files(
+    one_node, released_with_block_volumes, tmp_path
+):
+    installed = tmp_path / "installed"
+    installed.symlink_to(released_with_block_volumes)
+    cluster = one_node
+    cluster.dfs("volume", "create", "browsed")
+    try:
+        cluster.tree = installed
+        where = cluster.mount("browsed", tmp_path / "mount", "--survive")
+        (where / "file").write_text("old")
+        cluster.dfs("snapshot", "create", "--sync", "browsed", "then")
+        with open(where / ".snapshots/then/file") as old:
+            installed.unlink()
+            installed.symlink_to(ROOT)
+            cluster.dfs("mount", "--upgrade", "browsed", where)
+            assert old.read() == "old"
+            wait_until(lambda: not (where / ".snapshots").exists(), 60, "the end of the name")
+        cluster.umount(where)
+    finally:
+        cluster.tree = ROOT

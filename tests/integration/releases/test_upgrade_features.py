@@ -198,7 +198,7 @@ def files_with_acls_and_quotas(cluster, place):
     cluster.dfs("snapshot", "create", "--sync", "files", "before")
     made = look(old / "made")
     yield
-    new = cluster.mount("files", place / "new-mount")
+    new = cluster.mount("files", place / "new-mount", "--snapshots")
     assert look(new / "made") == made
     assert os.getxattr(new / "made/large", ACCESS_ACL) == ACL
     assert (new / ".snapshots/before/made/large").read_bytes() == LARGE

@@ -13,7 +13,7 @@ from dfs.client.data.filelocks import LockSpec
 from dfs.client.filesystem import FileSystem
 from dfs.client.history import inode_numbers as numbers_module
 from dfs.client.history import pool
-from dfs.client.history.browsing import TOP, BrowsingFileSystem
+from dfs.client.history.browsing import TOP, BrowsingFileSystem, UnreachableHistoryFileSystem
 from dfs.client.history.inode_numbers import HistoryInode, HistoryInodeNumbers
 from dfs.client.history.timespec import parse, utc_name
 from dfs.client.registry import open_registry, open_volume_by_name
@@ -127,6 +127,19 @@ async def test_a_real_entry_takes_precedence_over_the_snapshots_directory():
             assert await v.read_bytes(".snapshots") == b"mine"
             await v.rename(".snapshots", "mine")
             assert ".snapshots" not in await v.list()
+
+
+async def test_an_upgraded_mount_loses_the_directory_but_not_the_files_that_are_open_in_it():
+    async with past() as p:
+        async with p.open(make=BrowsingFileSystem) as v:
+            await v.write_bytes("f", b"old")
+            await p.keep("s")
+            place = v.fs.numbers.resolve((await v.stat(".snapshots/s/f")).ino)
+        async with p.open(make=UnreachableHistoryFileSystem) as v:
+            await v.fs.resume(TOP | 99, place, directory=False)
+            assert bytes(await v.fs.read(TOP | 99, 0, 9)) == b"old"
+            assert not await v.exists(".snapshots")
+            await v.rename("f", ".snapshots")
 
 
 async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
