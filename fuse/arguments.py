@@ -86,9 +86,9 @@ def parse(argv: list[str] | None = None) -> MountArguments:
     parser = argparse.ArgumentParser(prog="python -m fuse", description="Mount a dfs volume.")
     parser.add_argument(
         "--cluster",
-        default=os.environ.get("DFS_CLUSTER", "cluster.json"),
+        default=os.environ.get("DFS_CLUSTER", ""),
         metavar="FILE",
-        help="cluster file (default: $DFS_CLUSTER or cluster.json)",
+        help="cluster file (default: $DFS_CLUSTER)",
     )
     parser.add_argument("--volume", required=True, metavar="NAME")
     parser.add_argument(

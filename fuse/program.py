@@ -116,6 +116,8 @@ async def mount(
     if not is_successor:
         check_mountpoint(options.mountpoint)
     name = mount_client_name(machine_name(), _shown_path(arguments, options))
+    if not arguments.cluster:
+        raise ConfigError("no cluster is chosen: pass --cluster FILE, or use `dfs mount`")
     cluster_file = Path(arguments.cluster)
     async with (
         entered_under_load(cluster_file, partial(reached, cluster_file, name=name)) as cluster,

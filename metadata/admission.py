@@ -51,8 +51,8 @@ class Admission:
         if not (authority := self._read()):
             raise ConfigError(
                 "the cluster has no certificate authority, so it cannot issue credentials: it was"
-                " created by an older version, or with --spec and without --secure; `dfs cluster"
-                " secure` creates one"
+                " created by an older version, or with --insecure; `dfs cluster secure` creates"
+                " one"
             )
         return authority
 

@@ -64,7 +64,7 @@ services:
       - sh
       - -ec
       - |
-        test -e /cluster/cluster.json || dfs cluster init --secure --dir /cluster --spec /etc/dfs/cluster.yaml
+        test -e /cluster/cluster.json || dfs cluster init --dir /cluster --spec /etc/dfs/cluster.yaml
         papers=
         for file in /cluster/authority.pem /node?/metadata/authority.pem; do
           test ! -e $$file || papers="--authority $$file"

@@ -1,4 +1,4 @@
-# The pods of base/, with authentication required. Create base/generated/ with `dfs cluster init --secure`
+# The pods of base/, with authentication required. Create base/generated/ with `dfs cluster init --spec`
 # (docs/kubernetes-kustomize.md), then run: kubectl apply -k deploy/k8s
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

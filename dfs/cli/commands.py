@@ -236,8 +236,9 @@ def cli(cluster_path: str | None, timeout: float | None, zone: str | None) -> No
     """Use and operate dfs, a distributed file system.
 
     Select the cluster with --cluster or the environment variable DFS_CLUSTER. Without either,
-    dfs tries ./.demo/cluster.json, ./cluster.json, the current context (`dfs context`) and
-    /etc/dfs/cluster.json, in that order. A path in a volume is written VOLUME:/PATH.
+    dfs tries the current context (`dfs context`), ./.demo/cluster.json, ./cluster.json and
+    /etc/dfs/cluster.json, in that order. It ignores the files of other users in the working
+    directory. A path in a volume is written VOLUME:/PATH.
     `dfs help COMMAND` describes a command.
 
     A DURATION is written as 90s, 15m or 1h30m, and a bare number means seconds. In a group such as

@@ -16,6 +16,7 @@ the values; this module parses the file and finds the line numbers for error mes
 import difflib
 import os
 import re
+import stat
 import sys
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
@@ -24,6 +25,7 @@ from typing import Any
 
 from dfs.errors import ConfigError
 from dfs.system import inputs
+from dfs.system.foreign_files import is_foreign
 from dfs.system.usertext import read_text
 from dfs.system.vfs import pathcheck
 
@@ -151,8 +153,18 @@ def locate(beside: Path | None, named: str | None = None) -> Path | None:
     chosen = os.environ.get(VARIABLE) if named is None else named
     if chosen is not None:
         return Path(chosen) if chosen else None
-    path = None if beside is None else beside.parent / FILE
-    return path if path is not None and pathcheck.exists(path) else None
+    if beside is None or not pathcheck.exists(path := beside.parent / FILE):
+        return None
+    return None if _is_planted(path, beside) else path
+
+
+def _is_planted(path: Path, beside: Path) -> bool:
+    """Whether a third user has created the file in a shared directory, such as /tmp."""
+    directory = path.parent.stat()
+    if not directory.st_mode & stat.S_IWOTH:
+        return False
+    owners = [directory.st_uid, *([beside.stat().st_uid] if pathcheck.exists(beside) else [])]
+    return is_foreign(path, also_trusted=owners)
 
 
 def raise_problems(problems: list[str]) -> None:

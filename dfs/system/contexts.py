@@ -10,9 +10,15 @@ import re
 from pathlib import Path
 
 from dfs.errors import AlreadyExists, ConfigError
+from dfs.system.foreign_files import is_foreign
 from dfs.system.vfs import pathcheck
 
 LOCAL_FILES = (Path(".demo/cluster.json"), Path("cluster.json"))
+# What commands read, run or write beside a cluster file.
+COMPANIONS = (
+    *("dfs.toml", "credential.pem", "credential.lenient", "authority.pem"),
+    *("map", "run", "log"),
+)
 MACHINE_FILE = Path("/etc/dfs/cluster.json")  # written by `dfs.admin.machine`
 CURRENT = ".current"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -23,27 +29,53 @@ ClusterChoice = str | os.PathLike[str] | None
 def chosen_cluster(choice: ClusterChoice = None) -> Path | None:
     """Return the chosen cluster file, even if it is missing, or None if nothing selects one.
 
-    The order is `choice`, DFS_CLUSTER, the working directory, the current context, and /etc/dfs. A
+    The order is `choice`, DFS_CLUSTER, the current context, the working directory, and /etc/dfs. A
     choice is a file, a cluster directory or `@CONTEXT`. An unknown context raises `ConfigError`.
     """
     if given := os.fspath(choice or os.environ.get("DFS_CLUSTER", "")):
         if given.startswith("@") and not os.path.lexists(given):
             return context_file(given[1:])
         return Path(given, "cluster.json") if os.path.isdir(given) else Path(given)
-    for path in LOCAL_FILES:
-        if pathcheck.exists(path):
-            return path
     if name := current_context():
         return context_file(name)
+    for path in LOCAL_FILES:
+        if foreign_part(path) is None and pathcheck.exists(path):
+            return path
     return MACHINE_FILE if pathcheck.exists(MACHINE_FILE) else None
+
+
+def foreign_part(local_file: Path) -> Path | None:
+    """Return the file of another user for which one of the `LOCAL_FILES` does not count."""
+    directory = local_file.parent
+    parts = [local_file, *(directory / name for name in COMPANIONS)]
+    if directory.name:  # The working directory itself is the user's choice.
+        parts.insert(0, directory)
+    return next(filter(is_foreign, parts), None)
+
+
+def passed_over(chosen: Path | None) -> str | None:
+    """Say why a cluster in the working directory is not the default, which is `chosen`."""
+    for path in filter(os.path.exists, LOCAL_FILES):
+        if chosen and os.path.realpath(path) == os.path.realpath(chosen):
+            break
+        if foreign := foreign_part(path):
+            return (
+                f"{path} is ignored, because {foreign} belongs to another user: pass --cluster"
+                f" {path} to use it"
+            )
+        if name := current_context():
+            return (
+                f"{path} is ignored, because the context {name} is selected: pass --cluster {path},"
+                " or run `dfs context use --none`"
+            )
+    return None
 
 
 def find_cluster(choice: ClusterChoice = None) -> Path:
     """Like `chosen_cluster`, but raise `ConfigError` if nothing selects a cluster."""
     if (path := chosen_cluster(choice)) is None:
-        raise ConfigError(
-            "no cluster is chosen: pass a cluster file, set DFS_CLUSTER, or run `dfs context use`"
-        )
+        advice = "pass a cluster file, set DFS_CLUSTER, or run `dfs context use`"
+        raise ConfigError(f"no cluster is chosen: {passed_over(None) or advice}")
     return path
 
 

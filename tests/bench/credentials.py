@@ -145,7 +145,7 @@ def on_one_machine(stack, base, *, secure):
         cluster.env["DFS_LOCAL_USERS"] = "any"
     first = free_ports(6)
     spec = cluster.spec([f"tcp://127.0.0.1:{first + i}" for i in range(6)])
-    options = ["--secure"] * secure
+    options = ["--insecure"] * (not secure)
     cluster.dfs("cluster", "init", "--dir", cluster.dir, "--spec", spec, *options)
     return cluster.up()
 

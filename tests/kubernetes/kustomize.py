@@ -43,7 +43,7 @@ class TestKustomize:
         base = shutil.copytree(images.REPO / "deploy/k8s", manifests(session)) / "base"
         edit(session, "base/kustomization.yaml", "newTag: .*", "newTag: one")
         session.run(
-            f"{sys.executable} -m dfs.cli.main cluster init"
+            f"{sys.executable} -m dfs.cli.main cluster init --insecure"
             f" --spec {base}/cluster.yaml --dir {base}/generated"
         )
         session.run(f"kubectl apply -k {base}")

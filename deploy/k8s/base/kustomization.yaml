@@ -1,7 +1,7 @@
 # The base to which ../kustomization.yaml adds credentials. For a cluster without credentials, apply it directly:
 # kubectl apply -k deploy/k8s/base
-# First create `generated/` with `dfs cluster init --spec` (docs/kubernetes-kustomize.md). An operator creates the cluster map
-# once, and every pod starts from that map.
+# First create `generated/` with `dfs cluster init --insecure --spec` (docs/kubernetes-kustomize.md). An operator creates
+# the cluster map once, and every pod starts from that map.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: dfs

@@ -17,7 +17,6 @@ from dfs.cli.common.invocation import (
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.common.suggestions import files
 from dfs.system import contexts
-from dfs.system.vfs import pathcheck
 
 
 def _names(_ctx: click.Context, _param: click.Parameter, start: str) -> list[str]:
@@ -29,7 +28,7 @@ def context() -> None:
     """Name the clusters that you use, and select the default one.
 
     A context is a name for a cluster file or a credential file. Commands and Python programs use
-    the current context unless --cluster, DFS_CLUSTER or the working directory selects a cluster.
+    the current context unless --cluster or DFS_CLUSTER selects a cluster.
     `--cluster @NAME` selects a context for one command.
 
     \b
@@ -101,9 +100,5 @@ def remove(name: str) -> JsonObject:
 
 
 def _warn_if_overridden() -> None:
-    if contexts.current_context() is None:
-        return
-    if os.environ.get("DFS_CLUSTER"):
+    if contexts.current_context() and os.environ.get("DFS_CLUSTER"):
         warn("DFS_CLUSTER is set, and takes precedence over the current context")
-    elif local := [path for path in contexts.LOCAL_FILES if pathcheck.exists(path)]:
-        warn(f"in this directory, {local[0]} takes precedence over the current context")

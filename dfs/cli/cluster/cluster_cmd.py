@@ -28,11 +28,14 @@ from dfs.cli.common.invocation import (
     print_result,
     quorum_timeout,
     run_async,
+    warn,
 )
 from dfs.cli.common.spellings import AliasedOption, CommandGroup
 from dfs.cli.common.units import SecondsType, duration
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.errors import ConfigError
+from dfs.system.contexts import current_context
+from dfs.system.foreign_files import is_foreign
 from dfs.system.vfs import pathcheck
 
 if TYPE_CHECKING:
@@ -115,10 +118,10 @@ _ZONES = click.option(
     "of them. Cannot be used with other options, except --grow and --json.",
 )
 @click.option(
-    "--secure",
-    is_flag=True,
-    help="With --spec: turn on authentication and TLS between machines. Without it, such a "
-    "cluster accepts any client. See docs/security.md.",
+    "--secure/--insecure",
+    default=True,
+    help="With --spec and --insecure, nodes on other machines have no authentication and no TLS, "
+    "and accept any client. See docs/security.md. [default: secure]",
 )
 @click.option(
     "--grow",
@@ -193,6 +196,8 @@ def init(
         for node in new.nodes
         if spec is None or is_local(node.metadata_addr or node.chunk_addr)
     ]
+    if directory == Path(DEFAULT_DIR) and is_foreign(directory):
+        raise ConfigError(f"{directory} belongs to another user: choose a directory with --dir")
     target = ClusterDir(directory)
     local_paths = {node.name: paths.pop(node.name) for node in nearby if node.name in paths}
     target.create(new, nearby, secure=secure, disks=local_paths)
@@ -228,6 +233,8 @@ def init(
         )
     if nearby:
         click.echo(f"start it: dfs cluster up --dir {directory}")
+    if directory == Path(DEFAULT_DIR) and (context := current_context()):
+        warn(f"commands use the selected context {context}, unless you pass --cluster {directory}")
     return _created(target, [])
 
 

@@ -69,7 +69,7 @@ node.add_command(node_log_level)
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
     metavar="FILE",
     help="Issue the node's credential with this certificate authority file, which `dfs "
-    "cluster init --secure` wrote.",
+    "cluster init --spec` wrote.",
 )
 @click.option(
     "--new",

@@ -18,7 +18,7 @@ from dfs.base.formatting import printable
 from dfs.cli.common.suggestions import files
 from dfs.errors import ConfigError, DfsError, leaves
 from dfs.system import inputs
-from dfs.system.contexts import chosen_cluster
+from dfs.system.contexts import chosen_cluster, passed_over
 from dfs.system.vfs import pathcheck
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 JsonObject = Mapping[str, object]
 DEFAULT_TIMEOUT = 20.0  # seconds a command waits for a quorum, unless --timeout says otherwise
 STANDARD_OUTPUT = "standard output"  # the file name in its errors
+_EXPLAINED = f"{__name__}.explained"  # in `click.Context.meta`, so that a command warns once
 _LINE_BREAK = re.compile(r"\s*\n\s*")
 
 
@@ -85,8 +86,15 @@ def chosen_cluster_file(choice: str | None) -> Path | None:
 
     A command's own `--cluster` wins over that of `dfs`, which wins over DFS_CLUSTER.
     """
-    choice = choice or click.get_current_context().find_root().params.get("cluster_path")
-    return chosen_cluster(choice)
+    if choice := choice or click.get_current_context().find_root().params.get("cluster_path"):
+        return chosen_cluster(choice)
+    path = chosen_cluster()
+    ctx = click.get_current_context()
+    if not (os.environ.get("DFS_CLUSTER") or ctx.resilient_parsing or _EXPLAINED in ctx.meta):
+        ctx.meta[_EXPLAINED] = True
+        if reason := passed_over(path):
+            warn(reason)
+    return path
 
 
 def cluster_file(choice: str | None) -> Path:

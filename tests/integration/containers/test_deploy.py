@@ -195,7 +195,7 @@ def test_compose_runs_on_data_without_credentials_and_can_add_them(tmp_path):
     with Machine(tmp_path / "machine", spec_hosts(DEPLOY / "docker/cluster.yaml")) as machine:
         compose = Compose(machine)
         volumes = machine.base / "volumes"
-        old = "dfs cluster init --dir /cluster --spec /etc/dfs/cluster.yaml; chown -R 7400:7400 /cluster"
+        old = "dfs cluster init --insecure --dir /cluster --spec /etc/dfs/cluster.yaml; chown -R 7400:7400 /cluster"
         machine.run(compose.container("init", ["sh", "-ec", old]))
         machine.run(compose.container("init"))
         daemons = compose.start_daemons()
@@ -339,7 +339,7 @@ def render(folder):
 
 def test_credentials_are_added_to_a_kubernetes_cluster(tmp_path):
     """The steps are those of docs/kubernetes-kustomize.md."""
-    folder = generate(tmp_path)
+    folder = generate(tmp_path, "--insecure")
     generated = folder / "base/generated"
     with Machine(tmp_path / "machine", spec_hosts(folder / "base/cluster.yaml")) as machine:
         k8s = Kubernetes(machine, render(folder / "base"))
@@ -385,7 +385,7 @@ def test_credentials_are_added_to_a_kubernetes_cluster(tmp_path):
 @pytest.fixture
 def objects(tmp_path):
     """The Kubernetes objects of a new cluster."""
-    return render(generate(tmp_path, "--secure"))
+    return render(generate(tmp_path))
 
 
 def test_the_kubernetes_manifests_form_a_working_cluster(tmp_path, objects):
@@ -546,7 +546,7 @@ def test_the_commands_of_the_systemd_units_start_the_daemons(tmp_path):
             directory.mkdir()
         (etc / "cluster.yaml").write_text(yaml.safe_dump({"nodes": nodes}))
         volumes = [Volume(etc, "/etc/dfs"), Volume(var, "/var/lib/dfs")]
-        init = "dfs cluster init --spec /etc/dfs/cluster.yaml --dir /var/lib/dfs/new"
+        init = "dfs cluster init --insecure --spec /etc/dfs/cluster.yaml --dir /var/lib/dfs/new"
         share = "install -m 644 /var/lib/dfs/new/map /var/lib/dfs/new/cluster.json /etc/dfs"
         machine.run(Container(["sh", "-ec", f"{init}; {share}"], volumes, uid=0))
         os.chown(var, UID, UID)

@@ -347,7 +347,6 @@ def test_a_surviving_mount_of_a_release_is_taken_over(one_node, release, request
         cluster.tree = ROOT
 
 
-@pytest.mark.mount
 @pytest.mark.full
 def test_an_upgraded_mount_ends_its_snapshots_directory_and_keeps_open_files(
     one_node, released_with_block_volumes, tmp_path

@@ -83,7 +83,7 @@ VARIABLES = """
 
 | Variable | Default | Meaning |
 |---|---|---|
-| `DFS_CLUSTER` | `.demo/cluster.json`, `cluster.json`, the current context, then `/etc/dfs/cluster.json` | The cluster file, its directory, a user's credential file, or `@CONTEXT`. Same as `--cluster`. |
+| `DFS_CLUSTER` | The current context, `.demo/cluster.json`, `cluster.json`, then `/etc/dfs/cluster.json` | The cluster file, its directory, a user's credential file, or `@CONTEXT`. Same as `--cluster`. |
 | `DFS_CONTEXT_DIR` | `dfs/contexts` in `$XDG_CONFIG_HOME` or `~/.config` | Where [contexts](../contexts.md) are stored. |
 | `DFS_CONFIG` | `dfs.toml` next to the cluster file | The configuration file. An empty value disables it. |
 | `DFS_CREDENTIAL` | `credential.pem` next to the cluster file | The credential to authenticate with. |

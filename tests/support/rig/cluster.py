@@ -59,7 +59,9 @@ class RigCluster(LocalCluster):
         hosts = [self.rig[node].address for node in self.nodes]
         addresses = [f"tcp://{host}:{METADATA_PORT}" for host in hosts]
         addresses += [f"tcp://{host}:{CHUNK_PORT}" for host in hosts[: self.chunk_nodes]]
-        secure = ("--secure",) if self.secure else ()
+        secure = ["--secure" if self.secure else "--insecure"]
+        if self.tree and secure[0] not in self.dfs("cluster", "init", "--help").stdout:
+            secure = []  # Up to release 0.7, that is the default.
         self.dfs("cluster", "init", "--dir", self.dir, "--spec", self.spec(addresses), *secure)
         with ThreadPoolExecutor() as pool:
             list(pool.map(self._format, self.nodes))

@@ -1,6 +1,7 @@
 """`dfs context`, and the order in which commands and programs look for a cluster."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -8,10 +9,11 @@ import pytest
 import dfs.blocking
 from dfs.cli.runner import run
 from dfs.errors import ConfigError
-from dfs.system import contexts
+from dfs.system import configfile, contexts
 from dfs.system.contexts import find_cluster
 
 CLUSTER = json.dumps({"format": 1, "cluster_id": "00" * 16, "seeds": ["unix:///nonexistent"]})
+OTHER_USER = 1234
 
 
 @pytest.fixture(autouse=True)
@@ -19,6 +21,7 @@ def two_contexts(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DFS_CLUSTER", raising=False)
     monkeypatch.delenv("DFS_CONTEXT_DIR")
+    monkeypatch.delenv("SUDO_UID", raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setattr(contexts, "MACHINE_FILE", tmp_path / "machine")
     for name in "ab":
@@ -32,17 +35,71 @@ def test_the_order_of_the_search(tmp_path, monkeypatch, capsys):
         find_cluster()
     Path("machine").touch()
     assert find_cluster().name == "machine"
-    assert run(["context", "use", "a"]) == 0
-    assert find_cluster() == tmp_path / "a.json"
     Path("cluster.json").touch()
     assert find_cluster().name == "cluster.json"
-    assert run(["context", "list"]) == 0
-    assert "cluster.json takes precedence" in capsys.readouterr().err
+    assert run(["context", "use", "a"]) == 0
+    assert find_cluster() == tmp_path / "a.json"
+    assert run(["config", "check"]) == 1  # It finds no dfs.toml.
+    assert "cluster.json is ignored, because the context a" in capsys.readouterr().err
     monkeypatch.setenv("DFS_CLUSTER", "@b")
     assert find_cluster().name == "b.json"
     assert find_cluster("@a").name == "a.json"
     Path("@a").touch()
     assert find_cluster("@a").name == "@a"
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize(
+    "planted", [".demo", ".demo/cluster.json", *(f".demo/{name}" for name in contexts.COMPANIONS)]
+)
+def test_a_cluster_in_the_working_directory_with_a_file_of_another_user_is_ignored(
+    planted, monkeypatch, capsys
+):
+    Path(".demo").mkdir()
+    Path(".demo/cluster.json").write_text(CLUSTER)
+    Path(planted).touch()
+    assert find_cluster() == Path(".demo/cluster.json")
+    os.chown(planted, OTHER_USER, OTHER_USER)
+    with pytest.raises(ConfigError, match=f"{planted} belongs to another user"):
+        find_cluster()
+    assert run(["volume", "list"]) == 1
+    assert capsys.readouterr().err.count(f"{planted} belongs to another user") == 1
+    Path("machine").touch()
+    assert find_cluster().name == "machine"
+    assert find_cluster(".demo") == Path(".demo/cluster.json")
+    monkeypatch.setenv("SUDO_UID", str(OTHER_USER))
+    assert find_cluster() == Path(".demo/cluster.json")
+
+
+@pytest.mark.needs("root")
+def test_the_link_of_another_user_selects_no_cluster():
+    Path("cluster.json").symlink_to("a.json")
+    os.lchown("cluster.json", OTHER_USER, OTHER_USER)
+    with pytest.raises(ConfigError, match="belongs to another user"):
+        find_cluster()
+
+
+@pytest.mark.needs("root")
+def test_no_cluster_is_created_in_the_directory_of_another_user(capsys):
+    Path(".demo").mkdir()
+    os.chown(".demo", OTHER_USER, OTHER_USER)
+    assert run(["cluster", "init"]) == 1
+    assert "belongs to another user" in capsys.readouterr().err
+    assert not os.listdir(".demo")
+
+
+@pytest.mark.needs("root")
+def test_the_configuration_of_another_user_does_not_count_in_a_shared_directory(
+    tmp_path, monkeypatch
+):
+    monkeypatch.delenv(configfile.VARIABLE, raising=False)
+    Path("dfs.toml").touch()
+    os.chown("dfs.toml", OTHER_USER, OTHER_USER)
+    assert configfile.locate(Path("a.json"))
+    tmp_path.chmod(0o1777)
+    assert configfile.locate(Path("a.json")) is None
+    os.chown("a.json", OTHER_USER, OTHER_USER)
+    assert configfile.locate(Path("a.json"))
 
 
 def test_a_missing_file_does_not_select_another_cluster(capsys):

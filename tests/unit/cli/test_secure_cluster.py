@@ -1,4 +1,4 @@
-"""The output of `dfs cluster init --secure` and `dfs cluster invite`."""
+"""The output of `dfs cluster init --spec` and `dfs cluster invite`."""
 
 import json
 
@@ -14,8 +14,9 @@ def run(*args):
     return CliRunner().invoke(cli, ["cluster", *map(str, args)])
 
 
-@pytest.mark.parametrize("secure", [False, True])
-def test_secure_init_prints_each_next_step(tmp_path, secure):
+@pytest.mark.parametrize("flags", [[], ["--secure"], ["--insecure"]], ids=str)
+def test_a_cluster_from_a_spec_is_secure_and_each_next_step_is_printed(tmp_path, flags):
+    secure = flags != ["--insecure"]
     nodes = [
         {"name": f"n{i}"}
         | {f"{role}_addr": f"tcp://10.0.0.{i}:{port}" for role, port in PORTS.items()}
@@ -23,8 +24,9 @@ def test_secure_init_prints_each_next_step(tmp_path, secure):
     ]
     spec = tmp_path / "nodes.json"
     spec.write_text(json.dumps({"nodes": nodes}))
-    done = run("init", "--dir", tmp_path / "c", "--spec", spec, *["--secure"] * secure)
+    done = run("init", "--dir", tmp_path / "c", "--spec", spec, *flags)
     assert done.exit_code == 0
+    assert (tmp_path / "c/authority.pem").exists() == secure
     steps = ["dfs node format", "dfs cluster invite", "cluster bootstrap"]
     found = [done.stdout.find(step) for step in steps if secure or "invite" not in step]
     assert -1 not in found
