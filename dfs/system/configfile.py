@@ -25,9 +25,9 @@ from typing import Any
 
 from dfs.errors import ConfigError
 from dfs.system import inputs
-from dfs.system.foreign_files import is_foreign
 from dfs.system.usertext import read_text
 from dfs.system.vfs import pathcheck
+from dfs.system.vfs.foreign_files import is_foreign
 
 FILE = "dfs.toml"
 VARIABLE = "DFS_CONFIG"

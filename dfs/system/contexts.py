@@ -10,8 +10,8 @@ import re
 from pathlib import Path
 
 from dfs.errors import AlreadyExists, ConfigError
-from dfs.system.foreign_files import is_foreign
 from dfs.system.vfs import pathcheck
+from dfs.system.vfs.foreign_files import is_foreign
 
 LOCAL_FILES = (Path(".demo/cluster.json"), Path("cluster.json"))
 # What commands read, run or write beside a cluster file.

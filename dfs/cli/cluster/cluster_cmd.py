@@ -35,8 +35,8 @@ from dfs.cli.common.units import SecondsType, duration
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.errors import ConfigError
 from dfs.system.contexts import current_context
-from dfs.system.foreign_files import is_foreign
 from dfs.system.vfs import pathcheck
+from dfs.system.vfs.foreign_files import is_foreign
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
