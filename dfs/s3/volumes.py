@@ -162,8 +162,7 @@ class GatewayVolumes:
             if await self.find(name) is None:
                 raise S3Error("OperationAborted", str(e)) from e
             return
-        if self._umask != UMASK:  # The root directory of a new volume has mode 0755.
-            mode = 0o777 & ~self._umask
+        if (mode := 0o777 & ~self._umask) != 0o755:  # which a new volume's root directory has
             now = self._cluster.clock.time_ns()
             async with open_session(
                 self._cluster, info.volume_id, name=CLIENT_NAME, deadline=self._timeout

@@ -105,11 +105,13 @@ async def volume_copy(c, source, target):
 
 
 async def s3_put(c, source, target):
-    await put_object(Bucket(c.volume.fs), target.encode(), await c.volume.read_bytes(source))
+    await put_object(
+        Bucket(c.volume.fs, umask=0o022), target.encode(), await c.volume.read_bytes(source)
+    )
 
 
 async def s3_copy(c, source, target):
-    bucket = Bucket(c.volume.fs)
+    bucket = Bucket(c.volume.fs, umask=0o022)
     async with bucket.open(source.encode()) as original:
         await bucket.copy(original, target.encode())
 

@@ -115,7 +115,7 @@ s3:  # the S3 gateway; see docs/s3.md
   domains: []  # a host name BUCKET.DOMAIN names a bucket
   corsOrigins: []  # the origins of the web pages that may send requests
   owner: ""  # "UID:GID" of new files; root if empty
-  umask: ""  # of new files, in quotes; "022" if empty
+  umask: ""  # of new files, in quotes; "077" if empty
   accessLog: false  # log each request to the pod's standard output
   extraArgs: []  # further flags of `dfs s3 serve`
   resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 2Gi}}

@@ -59,10 +59,11 @@ def s3() -> None:
 )
 @click.option(
     "--umask",
-    default="022",
+    default="077",
     show_default=True,
     metavar="MASK",
-    help="The permissions that new files and directories do not get.",
+    help="The permissions that new files and directories do not get. With 022, all users of a "
+    "mount can read the uploads.",
 )
 @click.option(
     "--access-log",

@@ -194,7 +194,8 @@ class MultipartUploads:
             # `ObjectTree.set_record` replaces the empty ETag with one that is derived from the
             # inode.
             record = ObjectRecord("", origin, {})
-            info = await draft.publish(record, partial(self._require, key, upload_id), permissions)
+            require = partial(self._require, key, upload_id)
+            info = await draft.publish(record, require, permissions, is_part=True)
         return _part_info(number, info)
 
     def _find_part(self, directory: int, txn: Txn, number: int) -> tuple[Attr, PartInfo] | None:

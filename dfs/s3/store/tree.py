@@ -45,7 +45,7 @@ IsOpen = Callable[[int], bool]  # see `Namespace.unlink`
 
 MAX_HIDDEN = 4096  # directories that a listing searches for a key below one prefix
 ENTRY_PAGE = 16  # entries that this search reads together
-UMASK = 0o022  # applies unless the directory has a default ACL
+UMASK = 0o077  # Objects are private, as their ACL says. A directory's default ACL replaces it.
 # The name prefixes of the extended attributes that a gateway can set.
 GATEWAY_XATTRS = OBJECT_XATTR, acl.ACCESS, acl.DEFAULT
 
@@ -179,6 +179,10 @@ class ObjectTree:
                 hidden.append(child)
         return False
 
+    def upload_permissions(self, txn: Txn, parent: int) -> FilePermissions:
+        """Return the permissions that a new upload gets in a directory."""
+        return created(0o666, self.owner, self.umask, _inheritance(txn, parent))
+
     def is_at(self, source: FileSystem, source_key: bytes, key: bytes) -> bool:
         """Whether a key of any bucket is this key of this bucket."""
         return source_key == key and source.session.volume == self.fs.session.volume
@@ -282,23 +286,29 @@ class ObjectTree:
                 self._namespace.change_xattrs(txn, ino, [records.PARENT_XATTR], hide)
 
     def _can_be_recreated(self, txn: Txn, parent: int, ino: int) -> bool:
-        """Whether the next key would create a directory with the same permissions and quota."""
+        """Whether a directory has no permissions or quota that the next key would not give it.
+
+        The mode 0755 of a plain mkdir is no user's choice, so a private directory may follow it.
+        """
         if ino in decode_quotas(txn.get(items.DIRECTORY_QUOTAS_KEY)):
             return False
         if any(not name.startswith(GATEWAY_XATTRS) for name in list_xattrs(txn, ino)):
             return False
         if records.is_as_created(txn, ino):
             return True
-        parent_inode = get_inode(txn, parent)
-        passed_on = Inheritance.of(
-            parent_inode.mode, parent_inode.gid, get_default_acl(txn, parent)
-        )
+        passed_on = _inheritance(txn, parent)
         special_bits = 0 if passed_on.group is None else stat.S_ISGID
+        umasks = self.umask, self.umask & 0o022
         return (
-            get_permissions(txn, ino) == created(0o777, self.owner, self.umask, passed_on)
+            get_permissions(txn, ino) in (created(0o777, self.owner, u, passed_on) for u in umasks)
             and get_default_acl(txn, ino) == passed_on.default_acl
             and get_inode(txn, ino).mode & ~0o777 == special_bits
         )
+
+
+def _inheritance(txn: Txn, directory: int) -> Inheritance:
+    inode = get_inode(txn, directory)
+    return Inheritance.of(inode.mode, inode.gid, get_default_acl(txn, directory))
 
 
 def _is_hidden(txn: Txn, ino: int) -> bool:

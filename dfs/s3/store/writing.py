@@ -16,7 +16,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import INLINE
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix.attributes import get_attr, get_inode, set_attr
-from dfs.client.posix.permission_rule import replacing
+from dfs.client.posix.permission_rule import like_original, replacing
 from dfs.client.posix.permissions import (
     FilePermissions,
     change_permissions,
@@ -146,11 +146,14 @@ class ObjectDraft:
         record: ObjectRecord,
         first: Callable[[Txn], object] = lambda _: None,
         permissions: FilePermissions | None = None,
+        *,
+        is_part: bool = False,
     ) -> ObjectInfo:
         """Make the content visible and durable. An empty ETag is replaced by an opaque one.
 
         `first` runs at the start of the transaction, and may raise `S3Error`. `permissions` are
-        those of a private original. A new file gets them, and a replaced file keeps its own.
+        those of a private original. A part gets them exactly, and a new object without the readers
+        that an upload would lack. A replaced file keeps its own, unless every user may read it.
         """
         tree = self._tree
         path = self._path
@@ -162,21 +165,31 @@ class ObjectDraft:
                 ino = tree.make_directories(txn, path.names)
             else:
                 replaced = tree.find(txn, path)
-                kept = (
-                    replacing(get_permissions(txn, replaced.ino), permissions)
-                    if replaced
-                    else permissions
-                )
+                before = get_permissions(txn, replaced.ino) if replaced else None
                 windows_acl = get_windows_acl(txn, replaced.ino) if replaced else None
-                ino = self._link(txn, tree.vacate(txn, path, is_open))
+                parent = tree.vacate(txn, path, is_open)
+                ino = self._link(txn, parent)
                 keep_windows_acl(self._fs.namespace, txn, ino, windows_acl, tree.now())
-                if kept:
+                if kept := permissions if is_part else self._kept(txn, parent, before, permissions):
                     change_permissions(self._fs.namespace, txn, ino, kept, tree.now())
             return tree.set_record(txn, path.key, get_attr(txn, ino), record)
 
         if self._condition.if_match is not None:
             await tree.refresh()  # an ETag depends on times, which never conflict
         return (await tree.change(op, self._handle))._replace(checksums=record.checksums)
+
+    def _kept(
+        self,
+        txn: Txn,
+        parent: int,
+        replaced: FilePermissions | None,
+        original: FilePermissions | None,
+    ) -> FilePermissions | None:
+        """Return the permissions of an object, or None if it has those of a new upload."""
+        if replaced:
+            upload = self._tree.upload_permissions(txn, parent)
+            return replacing(replaced, original or upload, [upload])
+        return original and like_original(original, self._tree.upload_permissions(txn, parent))
 
     def _link(self, txn: Txn, parent: int) -> int:
         fs = self._fs

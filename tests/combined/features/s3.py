@@ -35,6 +35,7 @@ def gateway(rig, volume):
         region=REGION,
         max_requests=8,
         timeout=QUORUM_TIMEOUT,
+        umask=0o022,  # as for the other ways to write
     )
     rig.visibility.sync(volume)
     with (

@@ -105,7 +105,7 @@ def put_stream(c):
 def s3(c, action):
     async def change():
         async with dfs.open_volume(None, "rules", delegate=False) as volume:
-            bucket = Bucket(volume.fs)
+            bucket = Bucket(volume.fs, umask=0o022)
             for name in FILES:
                 key = f"{c.name}/{name}".encode()
                 if action == "put":

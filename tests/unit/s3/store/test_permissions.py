@@ -13,12 +13,12 @@ from dfs.s3.store.multipart import ChosenPart
 from dfs.s3.store.objects import Condition
 from tests.property.access_model import random_acl
 from tests.unit.client.support import new_leader
-from tests.unit.s3.store.support import get, listed, open_bucket, put, refused
+from tests.unit.s3.store.support import get, listed, open_bucket, put, refused, upload
 
 DATA = Random(1).randbytes(12_000)
 SETTINGS = {
     "owner": lambda fs, ino: fs.setattr(ino, uid=7),
-    "mode": lambda fs, ino: fs.setattr(ino, mode=0o700),
+    "mode": lambda fs, ino: fs.setattr(ino, mode=0o750),
     "set-group-ID": lambda fs, ino: fs.setattr(ino, mode=0o2755),
     "ACL": lambda fs, ino: fs.setxattr(ino, acl.ACCESS, random_acl(Random(1), (5, 7))),
     "default ACL": lambda fs, ino: fs.setxattr(ino, acl.DEFAULT, random_acl(Random(1), (5, 7))),
@@ -59,6 +59,41 @@ async def test_a_prefix_with_new_settings_is_listed_only_while_it_has_keys(setti
         await write_path(fs, b"/base/7/by a mount", b"")
         assert await listed(bucket, delimiter=b"/") == [b"base/"]
         assert await listed(bucket, b"base/", b"/") == [b"base/7/"]
+
+
+async def write(bucket, how, key):
+    """Store the content of the file `source` under a key."""
+    if how == "put":
+        await put(bucket, key, DATA)
+    elif how == "small":
+        await put(bucket, key, b"inline")
+    elif how == "parts":
+        await bucket.uploads.complete(*await upload(bucket, key, DATA))
+    else:
+        async with bucket.open(b"source") as source:
+            if how == "copy":
+                await bucket.copy(source, key)
+                return
+            begun = (await bucket.uploads.create(key, {})).id
+            part = await bucket.uploads.copy_part(key, begun, 1, source, 0, len(DATA))
+            await bucket.uploads.complete(key, begun, [ChosenPart(1, part.etag, {})])
+
+
+@pytest.mark.parametrize("source_mode", [0o644, 0o640], ids=oct)
+@pytest.mark.parametrize("how", ["put", "small", "parts", "copy", "copied parts"])
+async def test_an_upload_is_private_unless_a_user_has_chosen_its_readers(how, source_mode):
+    async with open_bucket(new_leader()) as bucket:
+        fs = bucket.fs
+        await write_path(fs, b"/source", DATA, source_mode)
+        await write_path(fs, b"/public", b"old", 0o644)
+        await write_path(fs, b"/chosen", b"old", 0o640)
+        team = await fs.mkdir(ROOT_INO, b"team", 0o755)
+        await fs.setxattr(team.ino, acl.DEFAULT, acl.encode(acl.from_mode(0o750)))
+        expected = {b"new/file": 0o600, b"public": 0o600, b"chosen": 0o640, b"team/file": 0o640}
+        for key in expected:
+            await write(bucket, how, key)
+        expected[b"new"] = 0o700
+        assert {key: (await resolve(fs, key)).mode for key in expected} == expected
 
 
 async def copy_in_parts(bucket, original, ranges):
