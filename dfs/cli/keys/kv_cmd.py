@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from dfs.client.kv import Entry
 
 CONDITION_FAILED = 3  # the exit status
+SCAN_LIMIT = 1000  # keys, unless --limit is given
 _if_version_option = click.option(
     "--if-version",
     metavar="VERSION",
@@ -258,9 +259,7 @@ def delete(
 @click.option(
     "--limit",
     type=click.IntRange(1),
-    default=1000,
-    show_default=True,
-    help="Maximum number of keys to print.",
+    help=f"Maximum number of keys to print. [default: {SCAN_LIMIT}]",
 )
 @click.option("--start", metavar="KEY", help="Omit the keys below this one.")
 @click.option("--end", metavar="KEY", help="Omit this key and those above it.")
@@ -271,7 +270,7 @@ def delete(
 def scan(
     cluster_path: str | None,
     as_json: bool,
-    limit: int,
+    limit: int | None,
     start: str | None,
     end: str | None,
     reverse: bool,
@@ -283,11 +282,12 @@ def scan(
     """List the keys that start with PREFIX, with their values.
 
     The output is sorted by key. If more than --limit keys match, the command prints a subset,
-    which is not necessarily the first keys in that order.
+    which is not necessarily the first keys in that order, and exits with status 1.
 
     Within one group of an ordered keyspace (`dfs kv create --separator`), it prints the first keys,
     and reads one partition. Only such a scan takes --start, --end and --reverse. A bound is a
     whole key that begins with PREFIX. PREFIX can be omitted if both bounds begin with the group.
+    If you pass --limit to such a scan, it exits with status 0 although more keys follow.
 
     \b
     Examples:
@@ -301,15 +301,24 @@ def scan(
     high = None if end is None else argument_bytes(end, "the end", as_hex=as_hex)
     shown_as: Callable[[bytes], str] = bytes.hex if as_hex else value_text
 
-    async def work(store: "KeyStore") -> "list[Entry]":
-        entries = store.scan(
-            name, start=low, end=high, reverse=reverse, limit=limit + 1, **chosen(options)
-        )
-        return [entry async for entry in entries]
+    wants_first_keys = limit is not None
+    most = limit or SCAN_LIMIT
 
-    found = with_store(cluster_path, work)
-    more = len(found) > limit
-    found = sorted(found[:limit], key=lambda entry: entry.key, reverse=reverse)
+    async def work(store: "KeyStore") -> "tuple[list[Entry], bool]":
+        scanned = store.scan(
+            name, start=low, end=high, reverse=reverse, limit=most + 1, **chosen(options)
+        )
+        entries = [entry async for entry in scanned]
+        if len(entries) <= most or not wants_first_keys:
+            return entries, len(entries) <= most
+        if reverse or low is not None or high is not None:  # Only an ordered scan takes them.
+            return entries, True
+        keyspace = await store.keyspace_of(name)
+        return entries, bool(keyspace and keyspace.group_of(name))
+
+    found, is_as_asked = with_store(cluster_path, work)
+    more = len(found) > most
+    found = sorted(found[:most], key=lambda entry: entry.key, reverse=reverse)
     if as_json:
         echo_json([{"key": to_json(e.key)} if only_keys else entry_json(e) for e in found])
     else:
@@ -317,10 +326,12 @@ def scan(
             values = "" if only_keys else "\t" + " | ".join(map(shown_as, entry.values))
             click.echo((entry.key.hex() if as_hex else key_text(entry.key)) + values)
     if more:
-        verb = "is" if limit == 1 else "are"
+        verb = "is" if most == 1 else "are"
         click.echo(
-            f"there {verb} more than {count(limit, 'key')}: raise --limit to see more", err=True
+            f"there {verb} more than {count(most, 'key')}: raise --limit to see more", err=True
         )
+    if not is_as_asked:
+        click.get_current_context().exit(1)
 
 
 @kv.command()

@@ -142,12 +142,22 @@ def test_scan(cluster):
         run("kv", "put", name, f"value of {name}")
     assert run("kv", "scan").stdout == "a\tvalue of a\nab\tvalue of ab\nb\tvalue of b\n"
     assert run("kv", "scan", "a", "--keys").stdout == "a\nab\n"
-    limited = run("kv", "scan", "--limit", "2")
+    limited = run("kv", "scan", "--limit", "2", fails=SystemExit)
     assert limited.stdout.count("\n") == 2
     assert limited.stderr == "there are more than 2 keys: raise --limit to see more\n"
     report = json.loads(run("kv", "scan", "b", "--json").stdout)
     assert [(e["key"], e["values"]) for e in report] == [("b", ["value of b"])]
     assert run("kv", "scan", "zzz").stdout == ""
+
+
+@pytest.mark.parametrize("flags", [(), ("--json",), ("--keys",)], ids=str)
+def test_a_scan_that_stops_at_the_default_limit_fails(cluster, monkeypatch, flags):
+    monkeypatch.setattr("dfs.cli.keys.kv_cmd.SCAN_LIMIT", 2)
+    for name in "ab":
+        run("kv", "put", name, "value")
+    run("kv", "scan", *flags)
+    run("kv", "put", "c", "value")
+    assert run("kv", "scan", *flags, fails=SystemExit).exit_code == 1
 
 
 def test_options_reach_the_coordinator(cluster):
