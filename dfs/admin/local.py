@@ -55,6 +55,7 @@ from dfs.system import inputs, linux
 from dfs.system.command_line import command_line
 from dfs.system.configfile import FILE as CONFIG
 from dfs.system.configfile import VARIABLE
+from dfs.system.durable import private_opener
 from dfs.system.logs import LOG_VARIABLE
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout, lock_holders, with_descendants
 from dfs.system.systemd import VARIABLES as NOT_PASSED  # they address our own supervisor
@@ -474,7 +475,7 @@ def spawn(
     ours = environment(process.command[1]) | {LOG_VARIABLE: str(process.log.absolute())}
     process.pid_file.parent.mkdir(parents=True, exist_ok=True)
     process.log.parent.mkdir(parents=True, exist_ok=True)
-    with process.log.open("ab") as log:
+    with open(process.log, "ab", opener=private_opener) as log:
         child = subprocess.Popen(  # noqa: S603 - our own interpreter and module
             [sys.executable, "-P", *LAUNCH, *process.command, *arguments],
             stdin=subprocess.DEVNULL,

@@ -23,6 +23,7 @@ from dfs.admin.local import ManagedProcess, environment
 from dfs.errors import DfsError
 from dfs.system import systemd
 from dfs.system.command_line import PADDING
+from dfs.system.durable import private_opener
 from dfs.system.logs import LOG_VARIABLE
 from dfs.system.progress import ProgressDeadline, SoftTimeout
 
@@ -94,7 +95,7 @@ class ForkServerClient:
         with replies, self._lock:
             server, requests = self._running()
             try:
-                with theirs, process.log.open("ab") as log:
+                with theirs, open(process.log, "ab", opener=private_opener) as log:
                     passed = [log.fileno(), ready, theirs.fileno()]
                     socket.send_fds(requests, [json.dumps(request).encode()], passed)
                 answer = select.poll()

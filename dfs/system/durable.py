@@ -25,6 +25,11 @@ def errors_named(path: Path | str) -> Iterator[None]:
         raise OSError(e.errno, e.strerror, str(path)) from e
 
 
+def private_opener(path: str | os.PathLike[str], flags: int) -> int:
+    """An `opener` for `open`, with which only the owner can read a new file."""
+    return os.open(path, flags, 0o600)
+
+
 def sync_directory(path: Path) -> None:
     """Make the names in a directory durable."""
     try:
@@ -56,7 +61,8 @@ def replacing(
 
     A new file gets its mode from the umask, unless it is `secret`. An existing file keeps its
     owner, mode, ACL and labels. If those cannot be set, the file becomes private, or the
-    call fails if the file is `shared` with users who must keep their access.
+    call fails if the file is `shared` with users who must keep their access. Unless it is shared,
+    a secret also stays private if every user could read the existing file.
     """
     staged = path.with_name(temporary)
     with errors_named(path):
@@ -67,7 +73,7 @@ def replacing(
         yield file
         with errors_named(path):
             with suppress(FileNotFoundError if shared else OSError):
-                _copy_permissions(path, file.fileno(), shared=shared)
+                _copy_permissions(path, file.fileno(), secret=secret, shared=shared)
             os.fsync(file.fileno())
             # The verification of a backup must read the disk, not the page cache.
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -79,14 +85,17 @@ def replacing(
             staged.unlink(missing_ok=True)
 
 
-def _copy_permissions(source: Path, target: int, *, shared: bool) -> None:
+def _copy_permissions(source: Path, target: int, *, secret: bool, shared: bool) -> None:
     """`target` is a descriptor, because another user may have replaced its name with a link."""
     old = source.stat()
     new = os.fstat(target)
-    if not shared and old.st_uid != new.st_uid and source.parent.stat().st_mode & stat.S_ISVTX:
+    is_foreign = old.st_uid != new.st_uid
+    if (secret or not shared) and is_foreign and source.parent.stat().st_mode & stat.S_ISVTX:
         return  # in a directory such as /tmp, anybody can create the name to obtain the data
     if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
         os.chown(target, old.st_uid, old.st_gid)
+    if secret and not shared and old.st_mode & stat.S_IROTH:
+        return
     try:
         os.removexattr(target, "system.posix_acl_access")  # inherited from the directory
     except OSError as e:

@@ -84,7 +84,7 @@ def _save(path: Path, content: bytes) -> bool:
     from dfs.disk.sharedfile import replace_file
 
     try:
-        replace_file(path, content, secret=True)
+        replace_file(path, content, secret=True, shared=False)
     except OSError as e:
         warn(printable(f"cannot write {path}: {e.strerror}; name another file with --bundle"))
         return False

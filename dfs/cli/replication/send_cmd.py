@@ -91,7 +91,8 @@ def _not_empty(_ctx: click.Context, _option: click.Parameter, text: str | None) 
     default="-",
     shell_complete=files,
     help="Write the stream to a file, or as numbered parts to a directory or s3://BUCKET/PREFIX. "
-    "An interrupted send of parts resumes when you repeat it. [default: standard output]",
+    "New files are private. An interrupted send of parts resumes when you repeat it. [default: "
+    "standard output]",
 )
 @click.option(
     "--part-size",

@@ -3,6 +3,8 @@
 A directory holds the parts of one stream as `000001.dfs`, `000002.dfs` and so on.  Each part is
 written sequentially under its final name and never modified, which suits mounted buckets.  An
 interrupted part has no end record, and the next attempt rewrites it.
+
+A stream has the files of all users, so only its owner can read it.
 """
 
 import os
@@ -26,7 +28,13 @@ from dfs.client.backup.s3 import SCHEME
 from dfs.client.backup.sending import StreamSink
 from dfs.client.backup.source import ResumeToken
 from dfs.errors import InvalidArgument
-from dfs.system.durable import errors_named, make_directory, replacing, sync_directory
+from dfs.system.durable import (
+    errors_named,
+    make_directory,
+    private_opener,
+    replacing,
+    sync_directory,
+)
 from dfs.system.vfs import pathcheck
 
 
@@ -86,7 +94,7 @@ class FileSink(_OpenFileSink):
     def __init__(self, path: Path) -> None:
         # Write to a link's target, not to the link.
         path = Path(os.path.realpath(path)) if pathcheck.is_symlink(path) else path
-        self._replacing = replacing(path, f".dfs-send-{secrets.token_hex(8)}")
+        self._replacing = replacing(path, f".dfs-send-{secrets.token_hex(8)}", secret=True)
         super().__init__(path, self._replacing.__enter__())
 
     def close(self, *, whole: bool) -> None:
@@ -99,7 +107,7 @@ class DirectorySink(_OpenFileSink):
 
     def __init__(self, directory: Path, size: int, first: int) -> None:
         path = part_path(directory, first)
-        super().__init__(path, FileIO(path, "w"), size)
+        super().__init__(path, _new_part(path), size)
         self.lasting = first > 1
 
     async def next_part(self, number: int) -> None:
@@ -107,7 +115,7 @@ class DirectorySink(_OpenFileSink):
         await trio.to_thread.run_sync(lambda: self.close(whole=True))
         self.lasting = True
         self._path = part_path(self._path.parent, number)
-        self._file = FileIO(self._path, "w")
+        self._file = _new_part(self._path)
 
     def close(self, *, whole: bool) -> None:
         """Close the current part, and make it durable if it is `whole`."""
@@ -116,6 +124,12 @@ class DirectorySink(_OpenFileSink):
                 os.fsync(self._file.fileno())
                 sync_directory(self._path.parent)
         self._file.close()
+
+
+def _new_part(path: Path) -> FileIO:
+    """Create a private file. An interrupted part may have been readable by other users."""
+    path.unlink(missing_ok=True)
+    return FileIO(path, "x", opener=private_opener)
 
 
 def part_path(directory: Path, number: int) -> Path:
@@ -204,7 +218,7 @@ async def destination(
     if into is None and not await trio.to_thread.run_sync(pathcheck.is_dir, there.parent):
         raise InvalidArgument(f"{path.parent} is not a directory: create it first")
     if into is None and name.endswith("/"):
-        await trio.to_thread.run_sync(make_directory, path, 0o777)
+        await trio.to_thread.run_sync(make_directory, path)
     if into is not None or not await trio.to_thread.run_sync(pathcheck.is_dir, there):
         yield BackupDestination(path, into, part_size, nothing)
         return

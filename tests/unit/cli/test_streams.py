@@ -70,6 +70,20 @@ async def test_a_file_has_its_name_once_it_is_complete(tmp_path):
     assert await kinds(path) == WHOLE
 
 
+async def test_only_its_owner_can_read_a_stream(tmp_path):
+    (tmp_path / "interrupted").mkdir(0o700)
+    old_umask = os.umask(0o022)
+    try:
+        (tmp_path / "replaced").touch()
+        part_path(tmp_path / "interrupted", 1).touch()
+        for name in ("new", "replaced", "parts/", "interrupted/"):
+            await write(f"{tmp_path}/{name}", 1)
+    finally:
+        os.umask(old_umask)
+    assert part_path(tmp_path / "parts", 2).exists()
+    assert [path for path in tmp_path.rglob("*") if path.stat().st_mode & 0o077] == []
+
+
 async def test_a_stream_is_written_to_the_target_of_a_symlink(tmp_path):
     (tmp_path / "there").mkdir()
     link = tmp_path / "link"

@@ -47,3 +47,12 @@ def test_a_failed_write_names_the_file_and_leaves_nothing(tmp_path):
         replace_file(tmp_path / "map", b"x")
     assert raised.value.filename == str(tmp_path / "map")
     assert os.listdir(tmp_path) == ["map"]
+
+
+@pytest.mark.needs("root")
+def test_a_secret_does_not_go_to_the_user_who_has_taken_its_name_in_a_shared_directory(tmp_path):
+    tmp_path.chmod(0o1777)
+    (path := tmp_path / "alice.dfs").touch()
+    os.chown(path, 1234, 1234)
+    replace_file(path, b"credential", secret=True)
+    assert (path.stat().st_uid, stat.S_IMODE(path.stat().st_mode)) == (0, 0o600)
