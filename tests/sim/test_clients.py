@@ -77,8 +77,13 @@ async def test_a_client_with_too_many_locks_says_so(scene):
     fs = await scene.mount("many")
     for name in (b"a", b"b", b"c"):
         await locked_file(fs, name)
-    with mock.patch("dfs.client.session.locking.lock_survey.MAX_SURVEYED", 2):
+    with (
+        mock.patch("dfs.client.session.locking.lock_survey.MAX_SURVEYED", 2),
+        mock.patch("dfs.client.check.clients.MAX_SURVEYED", 2),
+    ):
         shown, unreported = await scene.locks()
+        _, (client,) = await list_locks(scene.operator, scene.info, timeout=20)
+    assert client.truncated
     assert len(shown) == 2
     assert "more than the 2 locks" in unreported["many"]
 

@@ -237,7 +237,8 @@ def locks(where: str, cluster_path: str | None, as_json: bool) -> None:
 
     The command lists the flock and fcntl locks in VOLUME, or on the files at and below PATH. It
     asks every client, and waits up to 3 s for the answers. A line "not reported by" names each
-    client that may have further locks. The exit status does not depend on that.
+    client that may have further locks. The exit status is 1 if a client has more locks than it can
+    report.
 
     \b
     Examples:
@@ -249,7 +250,13 @@ def locks(where: str, cluster_path: str | None, as_json: bool) -> None:
     if as_json:
         listed = [{"path": os.fsdecode(path), **asdict(lock)} for path, lock in found]
         echo_json({"locks": listed, "unreported": [asdict(each) for each in unreported]})
-        return
+    else:
+        _print_locks(found, unreported)
+    if any(each.truncated for each in unreported):
+        click.get_current_context().exit(1)
+
+
+def _print_locks(found: "Locks", unreported: "list[UnreportedClient]") -> None:
     if found:
         head = "PATH", "STATE", "LOCK", "BYTES", "HOST", "PID", "CLIENT"
         print_table([head, *(_lock_row(*each) for each in found)], right=(5,))

@@ -16,7 +16,7 @@ from dfs.client.session.router import VolumeRouter
 from dfs.errors import UnknownMethod
 from dfs.volume.grants.evictions import client_id, client_of
 from dfs.volume.grants.host_fences import session_host
-from dfs.volume.grants.lock_requests import SURVEY_WAIT
+from dfs.volume.grants.lock_requests import MAX_SURVEYED, SURVEY_WAIT
 from dfs.volume.grants.locks import END, EXCLUSIVE, program_target
 from dfs.wire.methods import lock_rpc, volume_rpc
 from dfs.wire.volume_fields import VolumeRequest
@@ -72,6 +72,7 @@ class UnreportedClient:
     client: str
     name: str
     reason: str
+    truncated: bool = False  # its list stopped at `MAX_SURVEYED` locks
 
 
 async def list_clients(
@@ -149,7 +150,8 @@ async def list_locks(
         client = client_id(info.name, client_of(session.name, session.user))
         host = parse_session_name(session.name).host
         if session.gap:
-            unreported.append(UnreportedClient(client, session.name, session.gap))
+            truncated = len(session.locks) >= MAX_SURVEYED
+            unreported.append(UnreportedClient(client, session.name, session.gap, truncated))
         locks += [
             ListedLock(
                 inode=ino,

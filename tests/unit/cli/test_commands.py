@@ -24,6 +24,7 @@ from dfs.cli.monitoring.status import _version_lines as version_lines
 from dfs.cli.runner import run as run_to_end
 from dfs.cli.volumes import fsck_cmd
 from dfs.client import opening
+from dfs.client.check.clients import UnreportedClient
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
 from dfs.cluster.placement import TOLERANCE, Placer, balance
 from dfs.cluster.tables import candidates
@@ -378,3 +379,13 @@ def test_status_follows_a_rolling_upgrade():
     for answer in up:
         answer.update(version="0.3.0", commit=None)
     assert shown()[1] == ["version 0.3.0 (commit unknown): all daemons that are up"]
+
+
+@pytest.mark.parametrize("flags", [(), ("--json",)], ids=str)
+@pytest.mark.parametrize("truncated", [False, True])
+def test_a_list_of_locks_that_stops_early_fails(tmp_path, monkeypatch, truncated, flags):
+    (tmp_path / "cluster.json").write_text("{}")
+    client = UnreportedClient("id", "name", "the reason", truncated)
+    monkeypatch.setattr("dfs.cli.volumes.client_cmd.run_async", lambda *_: ([], [client]))
+    result = run("--cluster", tmp_path, "locks", "v", *flags)
+    assert (result.exit_code, "the reason" in result.stdout) == (int(truncated), True)
