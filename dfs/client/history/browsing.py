@@ -474,4 +474,4 @@ class UnreachableHistoryFileSystem(BrowsingFileSystem):
     COMPAT(0.7): that release provides the directory by default, and its mounts can be upgraded.
     """
 
-    _name = None
+    _name: bytes | None = None
