@@ -5,8 +5,10 @@ import os
 from dataclasses import dataclass
 from functools import partial
 
-from dfs.fuse.transport import default_transport
-from dfs.mounts.mount_options import MOUNT_OPTIONS
+from dfs.fuse.transport import KERNEL, default_transport
+from dfs.mounts.mount_options import MOUNT_OPTIONS, to_arguments
+
+_NOT_PASSED = ("cluster", "mountpoint", "ready_fd", "foreground", "daemon")  # as `--NAME=VALUE`
 
 
 @dataclass(kw_only=True)
@@ -67,7 +69,10 @@ def _add_mount_options(parser: argparse.ArgumentParser) -> None:
         group = access_modes if option.name in ("read-only", "at", "exclusive") else parser
         add = partial(group.add_argument, f"--{option.name}", help=option.help_with_default)
         if option.passes_negative:
-            add(action=argparse.BooleanOptionalAction)
+            add(action="store_true", default=None)
+            group.add_argument(
+                f"--{option.off}", dest=option.key, action="store_false", default=None
+            )
         elif option.is_switch:
             add(action="store_true")
         else:
@@ -78,11 +83,10 @@ def _add_mount_options(parser: argparse.ArgumentParser) -> None:
                 choices=option.choices or None,
                 metavar=option.metavar or None,
             )
-    parser.set_defaults(transport=default_transport())
+    parser.set_defaults(transport=default_transport(), hard=True)
 
 
-def parse(argv: list[str] | None = None) -> MountArguments:
-    """Parse the command line."""
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m fuse", description="Mount a dfs volume.")
     parser.add_argument(
         "--cluster",
@@ -122,4 +126,33 @@ def parse(argv: list[str] | None = None) -> MountArguments:
     group.add_argument("--foreground", action="store_true", help="stay in the foreground (default)")
     group.add_argument("--daemon", action="store_true", help="go to the background once mounted")
     parser.add_argument("mountpoint", metavar="MOUNTPOINT")
-    return MountArguments(**vars(parser.parse_args(argv)))
+    return parser
+
+
+def parse(argv: list[str] | None = None) -> MountArguments:
+    """Parse the command line."""
+    values = _parser().parse_args(argv)
+    if values.survive is None:  # A new process can inherit neither a pin nor the state of libfuse.
+        values.survive = values.at is None and values.transport == KERNEL
+    return MountArguments(**vars(values))
+
+
+def for_mount_processes(arguments: MountArguments) -> list[str]:
+    """Return the command line with which a supervisor starts its mount processes.
+
+    It has each option in one spelling, and the mount point last. It leaves out defaults, so that
+    an upgrade can change them.
+    """
+    parser = _parser()
+    values = {
+        key: value
+        for key, value in vars(arguments).items()
+        if value != parser.get_default(key) and key not in _NOT_PASSED
+    }
+    words = to_arguments(values)
+    for key in sorted(values.keys() - {option.key for option in MOUNT_OPTIONS}):
+        flag = "--" + key.replace("_", "-")
+        words += [flag] if values[key] is True else [f"{flag}={values[key]}"]
+    if arguments.ready_fd is not None:
+        words += ["--ready-fd", str(arguments.ready_fd)]
+    return ["--cluster", arguments.cluster, *words, arguments.mountpoint]

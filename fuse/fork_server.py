@@ -34,7 +34,16 @@ def _warm_up() -> None:
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     importlib.import_module("dfs.client.encryption")
     Sealer(bytes(KEY_SIZE)).seal(0, b"", compressed=False)
-    parse(["--cluster", "file", "--volume=name", "--survive", "--exclusive", "/"])
+    parse(["--cluster", "file", "--volume=name", "--exclusive", "/"])
+
+
+def _run(arguments: list[str], pid_file: Path, *, take_over: bool) -> int:
+    if not (parse(arguments).survive or take_over):
+        return program.main(arguments)
+    supervisor = ForkedSupervisor(arguments, pid_file, program.main)
+    if take_over:
+        supervisor.take_over(pid_file)
+    return supervisor.run()
 
 
 def _supervise(message: bytes, log: int, ready: int, reply: int) -> int:
@@ -50,12 +59,9 @@ def _supervise(message: bytes, log: int, ready: int, reply: int) -> int:
     set_command_line([sys.executable, "-m", "fuse", *request["arguments"]])
     os.write(reply, b"%d" % os.getpid())
     arguments = ["--ready-fd", str(ready), *request["arguments"]]
-    supervisor = ForkedSupervisor(arguments, Path(request["pid_file"]), program.main)
     status = 1
     try:
-        if request["take_over"]:
-            supervisor.take_over()
-        status = supervisor.run()
+        status = _run(arguments, Path(request["pid_file"]), take_over=request["take_over"])
     except DfsError as e:
         program.ReadyNotifier(ready).report(f"error {e.code}: {e}")
     finally:

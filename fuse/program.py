@@ -1,9 +1,10 @@
 """The program `python -m fuse`, which mounts a volume and serves it until it is unmounted.
 
-With `--survive`, a supervisor (`dfs.fuse.survive.supervisor`) runs this program and passes it a
-`handoff` of file descriptors, where -1 stands for none. If the handoff has a `device`, the mount
-exists already, and this process is the *successor* of the one that served it. If it has a
-`predecessor`, that is a connection to another supervisor, which must release the mount first.
+For a surviving mount, the first process becomes the supervisor (`dfs.fuse.survive.supervisor`). It
+runs this program in its children, and passes them a `handoff` of file descriptors, where -1 stands
+for none. If the handoff has a `device`, the mount exists already, and this process is the
+*successor* of the one that served it. If it has a `predecessor`, that is a connection to another
+supervisor, which must release the mount first.
 
 The `outcome` is a message for the command that unmounts. It is empty if no change was lost.
 """
@@ -39,7 +40,7 @@ from dfs.client.volume import Volume
 from dfs.daemon.metrics import parse_listen
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
-from dfs.fuse.arguments import MountArguments, parse
+from dfs.fuse.arguments import MountArguments, for_mount_processes, parse
 from dfs.fuse.ending import describe_losses, eviction_of
 from dfs.fuse.kernel_clock import KernelClock
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
@@ -47,6 +48,7 @@ from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.protocol import InitFeature
 from dfs.fuse.session_files import session_files
+from dfs.fuse.survive.forked_supervisor import ForkedSupervisor
 from dfs.fuse.survive.key_log import LoggedKey
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
@@ -60,10 +62,12 @@ from dfs.mounts.mount_options import find_conflict, parse_cache_size
 from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.rpc.traffic import mount_client_name
 from dfs.system.file_limit import raise_file_limit
+from dfs.system.forks import inherited_descriptors
 from dfs.system.interrupt import is_interrupt
 from dfs.system.log_level import allow_log_level_changes
 from dfs.system.logs import start_logging
 from dfs.system.memory.allocator import trim_heap_periodically, tune_allocator
+from dfs.system.memory.shared_heap import prepare_for_forks, unmap_code
 from dfs.system.scheduling import timeslice
 from dfs.system.scheduling.poller import current_poller
 from dfs.system.systemd import READY, notify, status
@@ -107,7 +111,7 @@ async def mount(
     handoff: SupervisorHandoff | None = None,
     outcome: MountOutcome | None = None,
 ) -> None:
-    """Mount the volume and serve it.  With `--survive`, `handoff` comes from the supervisor."""
+    """Mount the volume and serve it.  `handoff` comes from the supervisor, if there is one."""
     options = _checked_options(arguments)
     cache_size = parse_cache_size(arguments.cache_size)
     check_system()
@@ -356,8 +360,8 @@ def _publish_losses(fs: FileSystem, outcome: MountOutcome, *, has_successor: boo
     fs.crashes.listeners.append(publish)
 
 
-def _detach() -> ReadyNotifier:
-    """Continue in a child process.  The parent waits for its status line and then exits."""
+def _detach() -> int:
+    """Continue in a child process, and return the pipe on which the parent awaits its status."""
     read, write = os.pipe()
     if os.fork():
         os.close(write)
@@ -370,7 +374,7 @@ def _detach() -> ReadyNotifier:
     os.close(read)
     os.setsid()
     os.chdir("/")
-    return ReadyNotifier(write)
+    return write
 
 
 def _resolve_paths(arguments: MountArguments, *, is_supervised: bool) -> None:
@@ -388,6 +392,15 @@ def _resolve_paths(arguments: MountArguments, *, is_supervised: bool) -> None:
         arguments.cache_dir = str(Path(arguments.cache_dir).absolute())
 
 
+def _supervise(arguments: MountArguments) -> int:
+    """Become the supervisor. Its forks share the loaded program, so surviving costs little."""
+    inherited = inherited_descriptors()  # The caller may have named one, as in /dev/fd/3.
+    words = for_mount_processes(arguments)
+    prepare_for_forks()
+    unmap_code()
+    return ForkedSupervisor(words, None, main, inherited).run()
+
+
 def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None) -> int:
     """Exit status 0 after a clean unmount, 1 after an error, 2 for a wrong command line.
 
@@ -396,16 +409,19 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
     """
     trim_environment()
     arguments = parse(argv)
-    _resolve_paths(arguments, is_supervised=bool(handoff or arguments.held))
-    ready = ReadyNotifier(arguments.ready_fd)
-    # A spare process waits here until the supervisor needs it.
-    if arguments.held and (handoff := wait_until_called(arguments.held, ready.close)) is None:
-        return 0
+    is_supervised = bool(handoff or arguments.held)
+    _resolve_paths(arguments, is_supervised=is_supervised)
     if arguments.daemon:
         if arguments.ready_fd is not None:
             sys.stderr.write("error: --daemon and --ready-fd exclude each other\n")
             return 2
-        ready = _detach()
+        arguments.ready_fd = _detach()
+    if arguments.survive and not is_supervised:
+        return _supervise(arguments)
+    ready = ReadyNotifier(arguments.ready_fd)
+    # A spare process waits here until the supervisor needs it.
+    if arguments.held and (handoff := wait_until_called(arguments.held, ready.close)) is None:
+        return 0
     start_logging("debug" if arguments.verbose else "info", arguments.log)
     allow_log_level_changes()
     raise_file_limit()
@@ -433,7 +449,7 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
         if refusal:
             return EVICTED
         unavailable = all(isinstance(cause, OUTAGE_ERRORS) for cause in causes)
-        return UNAVAILABLE if arguments.hard and _is_successor(handoff) and unavailable else 1
+        return UNAVAILABLE if _is_successor(handoff) and unavailable else 1
     finally:
         outcome.close()
     return 0

@@ -139,7 +139,7 @@ services:
         # A restarted or recreated container remains the same client, so that it cannot escape a fence.
         export DFS_CLIENT_NOTE=/run/dfs/$$(cat /proc/sys/kernel/random/boot_id).client
         find /run/dfs -name '*.client' ! -path $$DFS_CLIENT_NOTE -delete
-        exec dfs mount --foreground --survive --hard default /dfs/fs
+        exec dfs mount --foreground default /dfs/fs
 
   # Serves S3 at http://127.0.0.1:9000 of the host. It has no TLS, so do not publish the port on another address.
   #   docker compose -f deploy/docker/compose.yaml --profile s3 up -d s3

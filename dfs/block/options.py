@@ -16,7 +16,9 @@ REFUSED = {
     **dict.fromkeys(("--root-squash", "--anon", "--map-uid", "--map-gid", "--gid"), _IDS),
 }
 # Every block volume behaves as these ask. As with any surviving mount, the transport is fixed.
+# The opt-outs have no effect, because the kernel's file system discards its writes after an error.
 IMPLIED = {
+    *("--soft", "--no-survive"),
     *("--exclusive", "--hard", "--survive", "--hide-snapshots", "--image", "--transport"),
     *("--writeback-cache", "--trust-page-cache", "--syncfs", "--xattrs", "--acls"),
     "--snapshots",  # ignored, so that `dfs.toml` can ask for it for all other volumes
@@ -31,7 +33,7 @@ def divide(arguments: Iterable[str], *, may_pin: bool = False) -> tuple[list[str
     state, or is exclusive unless it `may_pin`, because a pin does not survive its process.
     Raises `InvalidArgument`.
     """
-    image = ["--image", "--hard", "--hide-snapshots"]
+    image = ["--image", "--hide-snapshots"]
     target = {}
     for argument in arguments:
         flag = argument.partition("=")[0]
@@ -46,5 +48,7 @@ def divide(arguments: Iterable[str], *, may_pin: bool = False) -> tuple[list[str
     if any(argument.startswith("--at=") for argument in image):
         return [*image, "--transport=kernel"], TargetOptions(**target)._replace(read_only=True)
     if may_pin and "read_only" in target:
-        return [*image, "--transport=kernel", "--read-only"], TargetOptions(**target)
+        return [*image, "--transport=kernel", "--read-only", "--no-survive"], TargetOptions(
+            **target
+        )
     return [*image, "--exclusive", "--survive"], TargetOptions(**target)

@@ -163,7 +163,7 @@ async def check_mounts() -> LocalCheck:
                 nursery.start_soon(probe, point)
     if not problems:
         return LocalCheck("mounts", f"{count(len(devices), 'mount')}, none of them dead")
-    remedy = "Run these commands. A mount with --survive restarts its process by itself."
+    remedy = "Run these commands. A supervisor restarts a mount process by itself."
     return LocalCheck(
         "mounts", "some mounts do not work", Severity.ERROR, remedy, tuple(sorted(problems))
     )

@@ -17,11 +17,11 @@ ALIASES = {  # as in other file systems
 IGNORED = re.compile(
     r"rw|defaults|(no)?(auto|user|users|owner|group|fail)|_netdev|(no)?atime|nodiratime|nosuid|nodev"
     r"|discard|errors=remount-ro|noinit_itable|nouuid"  # dfs sets these for a block volume.
-    r"|exec|soft|async|no_?root_squash|noacl|noxattr|(user|comment|u?helper|x-[^=]*)=.*|x-.*",
+    r"|exec|async|no_?root_squash|noacl|noxattr|(user|comment|u?helper|x-[^=]*)=.*|x-.*",
     re.IGNORECASE,
 )
 _IN_CONTAINERS = {option.name: option.is_switch for option in MOUNT_OPTIONS if option.in_containers}
-NEGATIVES = {option.name: f"no-{option.name}" for option in MOUNT_OPTIONS if option.passes_negative}
+NEGATIVES = {option.name: option.off for option in MOUNT_OPTIONS if option.passes_negative}
 _IN_CONTAINERS |= dict.fromkeys(NEGATIVES.values(), True)
 
 
@@ -50,8 +50,7 @@ def to_flags(
 
 def program_arguments(options: Iterable[str]) -> list[str]:
     """Translate a container's options into flags of `python -m fuse`; raises `InvalidArgument`."""
-    # The mount service always sets `survive`.
-    listed = sorted(["ro", *_IN_CONTAINERS.keys() - {"read-only", "survive"}])
+    listed = sorted(["ro", *_IN_CONTAINERS.keys() - {"read-only", "hard", "survive"}])
     return to_flags(options, _IN_CONTAINERS, listed)
 
 

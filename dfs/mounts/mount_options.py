@@ -35,7 +35,7 @@ class MountOptionSpec(NamedTuple):
     multiple: bool = False  # the option may be repeated, and its value is a sequence
     default: str | int | None = None  # applied by the mount process
     negative: str = ""  # the flag that turns a switch off, if it is not `no-NAME`
-    passes_negative: bool = False  # a switch that may be on by default, so `no-NAME` is passed on
+    passes_negative: bool = False  # a switch that may be on by default, so `off` is passed on
     variable: str | None = None  # an environment variable that `dfs mount` reads
     hidden: bool = False  # not listed by `dfs mount --help`
     in_config: bool = True
@@ -47,6 +47,11 @@ class MountOptionSpec(NamedTuple):
     def key(self) -> str:
         """The name of the parsed value in click and argparse."""
         return self.name.replace("-", "_")
+
+    @property
+    def off(self) -> str:
+        """The flag that turns a switch off, without its leading dashes."""
+        return self.negative or f"no-{self.name}"
 
     @property
     def is_switch(self) -> bool:
@@ -155,9 +160,10 @@ MOUNT_OPTIONS = (
     ),
     _switch(
         "hard",
-        "Wait out an outage of the cluster, however long it lasts. By default, operations fail with"
-        " EIO within 30 s.",
+        "Wait out an outage of the cluster, however long it lasts, which is the default. On a soft"
+        " mount, calls fail with EIO within 30 s, and accepted writes are committed later.",
         negative="soft",
+        passes_negative=True,
     ),
     MountOptionSpec(
         "after-conflict",
@@ -181,8 +187,9 @@ MOUNT_OPTIONS = (
     ),
     _switch(
         "survive",
-        "Run the mount under a supervisor process that restarts the mount process if it dies."
-        " Programs keep their open files.",
+        "Replace the mount process if it dies, so that programs keep their open files and unsynced"
+        " writes. This is the default, except with --at or --transport pyfuse3.",
+        passes_negative=True,
         variable="DFS_SURVIVE",
     ),
     _switch("noexec", "Do not allow programs in the mount to be executed.", negative="exec"),
@@ -226,8 +233,8 @@ MOUNT_OPTIONS = (
     MountOptionSpec(
         "transport",
         "FUSE implementation: the one built into dfs (kernel), or libfuse (pyfuse3), which lacks"
-        " locks across mounts and fallocate. Mounts with --survive, which include those of Docker"
-        " and Kubernetes, always use kernel.",
+        " locks across mounts and fallocate, and does not survive its process. Mounts with an"
+        " explicit --survive, which include those of Docker and Kubernetes, always use kernel.",
         choices=("kernel", "pyfuse3"),
         default="kernel",
         in_containers=True,
@@ -295,7 +302,7 @@ def to_arguments(values: Mapping[str, Any]) -> list[str]:
         if value is True:
             arguments.append(f"--{option.name}")
         elif value is False and option.passes_negative:
-            arguments.append(f"--no-{option.name}")
+            arguments.append(f"--{option.off}")
         elif _is_set(value) and value != "":
             parts = values[option.key] if option.multiple else [value]
             arguments += [f"--{option.name}={part}" for part in parts]

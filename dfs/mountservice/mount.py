@@ -60,6 +60,7 @@ class MountRequest:
     def arguments(self) -> list[str]:
         """Return the options and the folder as flags of `python -m fuse`."""
         folder = self.volume.partition(":")[2]
+        # The explicit `survive` overrides `transport`, and a later `no-survive` overrides it.
         flags = program_arguments(["survive", *self.all_options])
         return flags if folder in ("", "/") else [*flags, f"--folder={folder}"]
 

@@ -1,5 +1,6 @@
 """Runs a function in a forked process, and finds the ancestors of a process."""
 
+import contextlib
 import os
 import sys
 import traceback
@@ -27,6 +28,16 @@ def fork(main: Callable[[], int]) -> int:
             sys.stderr.flush()
         finally:
             os._exit(status)
+
+
+def inherited_descriptors() -> list[int]:
+    """Return the descriptors that this process got from its parent; Python marks its own ones."""
+    found = []
+    for entry in list(Path("/proc/self/fd").iterdir()):
+        with contextlib.suppress(OSError):  # the descriptor of the listing is closed by now
+            if os.get_inheritable(int(entry.name)):
+                found.append(int(entry.name))
+    return found
 
 
 def close_all_except(*descriptors: int) -> None:

@@ -1,7 +1,7 @@
-"""The supervisor of a mount that the mount service has started through `dfs.fuse.fork_server`.
+"""The supervisor that has the program loaded, and forks its mount processes.
 
-It has the program loaded, so it forks its mount processes and needs no spare.  It also takes part
-in takeovers (`dfs.fuse.survive.takeover`).
+It needs a spare only after an upgrade.  If the mount service has started it through
+`dfs.fuse.fork_server`, it also takes part in takeovers (`dfs.fuse.survive.takeover`).
 """
 
 import contextlib
@@ -10,7 +10,7 @@ import select
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from dfs.fuse.survive import takeover
@@ -18,10 +18,10 @@ from dfs.fuse.survive.spares import SupervisorHandoff, become_mount_process
 from dfs.fuse.survive.supervisor import (
     RESTART_PAUSE,
     START_TIMEOUT,
-    STOP_SIGNALS,
     MountSupervisor,
     SpareProcess,
     report,
+    stop_signals,
 )
 from dfs.mounts.stop_order import END_NOW, waits_for_containers
 from dfs.system.command_line import set_command_line
@@ -37,9 +37,19 @@ MountProgram = Callable[[list[str], SupervisorHandoff], int]  # returns an exit 
 class ForkedSupervisor(MountSupervisor):
     """Runs the processes of one mount as forks of itself."""
 
-    def __init__(self, arguments: list[str], pid_file: Path, program: MountProgram) -> None:
-        """The mount point in `arguments` has no symbolic links."""
+    def __init__(
+        self,
+        arguments: list[str],
+        pid_file: Path | None,
+        program: MountProgram,
+        inherited: Sequence[int] = (),
+    ) -> None:
+        """The mount point in `arguments` has no symbolic links.
+
+        Takeovers need the `pid_file`. The `inherited` descriptors stay open in the forks.
+        """
         super().__init__(arguments, resolved=True)
+        self._inherited = [fd for fd in inherited if fd != self._ready]
         self._pid_file = pid_file
         self._program = program
         self._listener: socket.socket | None = None  # from the time at which the mount is ours
@@ -55,9 +65,9 @@ class ForkedSupervisor(MountSupervisor):
         elif self._uptime() >= 0:  # The container's main process repeats the signal.
             self._signal(signal.SIGTERM)
 
-    def take_over(self) -> None:
+    def take_over(self, pid_file: Path) -> None:
         """Make `run` continue the mount of the process in the pid file; raises `DfsError`."""
-        self._predecessor, offer = takeover.request_offer(self._pid_file)
+        self._predecessor, offer = takeover.request_offer(pid_file)
         os.close(self._handoff_log)
         self._device_number, self._handoff_log, self._device, self._session_file = offer
         self._down_since = time.monotonic()
@@ -74,9 +84,9 @@ class ForkedSupervisor(MountSupervisor):
         def serve() -> int:
             set_command_line(self._command)
             signal.set_wakeup_fd(-1)
-            for number in (signal.SIGCHLD, signal.SIGUSR1, signal.SIGALRM, *STOP_SIGNALS):
+            for number in (signal.SIGCHLD, signal.SIGUSR1, signal.SIGALRM, *stop_signals()):
                 signal.signal(number, signal.SIG_DFL)
-            close_all_except(*held, predecessor, ready)
+            close_all_except(*held, predecessor, ready, *self._inherited)
             arguments = self._command[self._command.index("dfs.fuse") + 1 :]
             if ready >= 0:
                 arguments.insert(0, f"--ready-fd={ready}")
@@ -93,7 +103,7 @@ class ForkedSupervisor(MountSupervisor):
 
     def _on_serving(self) -> None:
         super()._on_serving()
-        if self._listener is not None:
+        if self._listener is not None or self._pid_file is None:
             return
         try:
             if self._predecessor is not None:

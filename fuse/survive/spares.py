@@ -1,8 +1,8 @@
 """Spare processes, which let a mount recover without loading the program again.
 
-A mount process forks a spare before it serves.  The spare waits until the supervisor calls it, and
-then forks the next spare first.  Recovery therefore never waits for imports, however quickly kills
-follow each other, and the processes share most of their memory.
+After an upgrade, the supervisor has an outdated program, so a mount process forks a spare before it
+serves.  The spare waits until the supervisor calls it, and then forks the next spare first.
+Recovery therefore never waits for imports, and the processes share most of their memory.
 
 The supervisor adopts a spare whose parent has died.  A thread of the parent that is blocked in the
 kernel delays the adoption until the new process has answered the request that it waits for.
@@ -20,6 +20,7 @@ import trio
 
 from dfs.fuse.survive.handoff_log import readable
 from dfs.fuse.survive.supervisor import LOADED, PROCESS_NAME
+from dfs.system.memory.shared_heap import prepare_for_forks
 
 POLL_INTERVAL = 0.05  # seconds
 _PDEATHSIG, _SET_NAME = 1, 15
@@ -51,6 +52,7 @@ def wait_until_called(held: str, on_spare: Callable[[], None]) -> SupervisorHand
         waits = mode == "wait"
         if waits and not readable(log_file):
             return None  # the running process keeps the mount
+        prepare_for_forks()
         while waits or not os.fork():
             waits = False
             on_spare()

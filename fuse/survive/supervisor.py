@@ -1,23 +1,25 @@
-"""The supervisor: the small process that keeps a `--survive` mount alive.
+"""The supervisor: the process that keeps a mount alive.
 
 The *handoff log* is shared memory in which each mount process leaves its state to the next. A
 *spare* is a mount process that has loaded the program and waits to be *called*, that is, told to
 serve. The current process is *starting* until it sends SERVING, and `_uptime()` is negative until
 then. An exit status is negative if a signal has killed the process.
 
-It keeps /dev/fuse and the handoff log open, starts the mount process, and calls a spare
-(`dfs.fuse.survive.spares`) when that process is killed.  After an orderly exit of the mount
-process, it exits with the same status.  Programs must not hang forever, so it ends the mount if
-processes keep failing for `RESTART_TIMEOUT`, or if none serves for `START_TIMEOUT`.  For a hard
-mount, the time of an outage does not count.
+It keeps /dev/fuse and the handoff log open, starts the mount process, and replaces that process
+when it is killed: with a fork (`dfs.fuse.survive.forked_supervisor`), or after an upgrade with a
+spare (`dfs.fuse.survive.spares`).  After an orderly exit of the mount process, it exits with the
+same status.
+
+Programs must not hang forever, so it ends the mount if processes keep failing for
+`RESTART_TIMEOUT`, or if none serves for `START_TIMEOUT`.  The time of an outage does not count,
+even for a soft mount, because the handoff log has accepted changes.
 
 SIGTERM and SIGINT are forwarded to the mount process.  If that has been killed, its successor first
 commits the inherited changes, even if the mount is already gone.  SIGUSR1 starts a process of the
 installed release, which takes over only if it loads.  If the supervisor is killed, all its
 processes die with it.
 
-This module imports only the standard library, `dfs.errors`, `dfs.system`, `dfs.block.memory` and
-`dfs.mounts.mount_outcome`, and never accesses the mount.
+The supervisor never accesses the mount.
 """
 
 import contextlib
@@ -57,6 +59,12 @@ MOUNTED, SESSION_FILE, SERVING, END, LOADED = b"m", b"t", b"s", b"e", b"l"
 TRUSTS_PAGES = b"p"  # The kernel would go on serving the cached pages after the mount has ended.
 PROCESS_NAME = b"dfs-serves"  # of the serving process, as `ps` shows it
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+
+def stop_signals() -> list[signal.Signals]:
+    """Return the signals that end a mount. Under `nohup`, SIGHUP is not one of them."""
+    is_immune = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    return [number for number in STOP_SIGNALS if not (is_immune and number == signal.SIGHUP)]
 
 
 def command(arguments: list[str], *, resolved: bool = False) -> tuple[list[str], int]:
@@ -154,7 +162,7 @@ class MountSupervisor:
             linux.pin_mount_namespace()
         self._woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-        for number in (signal.SIGCHLD, signal.SIGUSR1, *STOP_SIGNALS):
+        for number in (signal.SIGCHLD, signal.SIGUSR1, *stop_signals()):
             signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, _frame: object) -> None:
@@ -210,9 +218,8 @@ class MountSupervisor:
                 os.write(self._ready, os.fsencode(f"error {error.code}: {error}\n"))
 
     def _waits_for_cluster(self) -> bool:
-        """Whether the mount is hard, and has been neither unmounted nor asked to end."""
-        wanted = self._device >= 0 and not (self._stop_requested or is_disconnected(self._device))
-        return wanted and "--hard" in self._command
+        """Whether the mount has been neither unmounted nor asked to end."""
+        return self._device >= 0 and not (self._stop_requested or is_disconnected(self._device))
 
     def _timed_out(self, limit: float) -> bool:
         """Whether no process has served for `limit` seconds."""
@@ -407,8 +414,5 @@ def report(line: str) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """Supervise the mount that these arguments of `python -m fuse` describe."""
-    if "--daemon" in arguments:
-        sys.stderr.write("error: --daemon and --survive exclude each other\n")
-        return 2
+    """Supervise a mount with processes that each load the program; returns the exit status."""
     return MountSupervisor(arguments).run()

@@ -24,7 +24,12 @@ from pathlib import Path
 
 sys.path[:0] = [str(Path(__file__).resolve().parents[1])]
 
-from tests.support.clusters.localcluster import LocalCluster, end_in_order, free_ports
+from tests.support.clusters.localcluster import (
+    LocalCluster,
+    end_in_order,
+    free_ports,
+    mount_process,
+)
 
 FOLDERS, FILES = 20, 50  # in each
 PAUSE = 1.5  # seconds
@@ -116,7 +121,7 @@ class Side:
         where = Path(cluster.dir).parent / name
         self.where = cluster.mount(name, where, f"--metrics={self.port}", *options)
         cluster.env = before
-        self.pid = int((cluster.dir / "run" / f"mount-{name}.pid").read_text())
+        self.pid = mount_process(int((cluster.dir / "run" / f"mount-{name}.pid").read_text()))
         self.found = {}  # workload -> [(requests, microseconds)] for each operation
 
     def requests(self):

@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from tests.support.clusters.localcluster import LocalCluster, end_in_order
+from tests.support.clusters.localcluster import LocalCluster, end_in_order, mount_process
 
 MOUNTS = {"default": (), "cached": ("--writeback-cache",)}
 # The bytes of a write, their number, and whether each is synced.
@@ -55,7 +55,7 @@ def compare(cluster, base, runs):
     for name, options in MOUNTS.items():
         cluster.dfs("volume", "create", "--quota-bytes", "10GiB", name)
         cluster.mount(name, base / name, "--exclusive", "--pid-file", base / "pid", *options)
-        pids[name] = int((base / "pid").read_text())
+        pids[name] = mount_process(int((base / "pid").read_text()))
         (base / "pid").unlink()
     print("| Write | Default, CPU µs | `--writeback-cache`, CPU µs |\n|---|---|---|")
     for title, workload in WORKLOADS.items():

@@ -58,7 +58,7 @@ class Contest:
             self.mount(i)
 
     def mount(self, i):
-        options = ("--survive",) if i < self.surviving else ()
+        options = ("--survive" if i < self.surviving else "--no-survive",)
         self.metered[i] = MeteredMount(
             self.cluster, self.volume, self.mounts[i], *options, port=self.first_port + i
         )

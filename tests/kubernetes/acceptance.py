@@ -85,9 +85,9 @@ class TestOneNode:
 
     def test_a_hard_mount_waits_out_an_outage(self, session):
         storage_class = session.cluster.get("storageclass/dfs")[0]
-        storage_class |= {"metadata": {"name": "hard"}, "mountOptions": ["hard"]}
+        storage_class |= {"metadata": {"name": "soft"}, "mountOptions": ["soft"]}
         session.cluster.apply(storage_class)
-        soft, hard = Claim(session), Claim(session, storageClassName="hard")
+        soft, hard = Claim(session, storageClassName="soft"), Claim(session)
         for claim in (soft, hard):
             claim.write(1, "before", 1)
         session.run("kubectl cordon node1")

@@ -121,7 +121,7 @@ def test_all_processes_leave_a_limit_that_is_set_later(cgroup, volumes):
     assert supervisor in members(cgroup)
     limit(cgroup)
     wait_until(lambda: not members(cgroup))
-    assert len(with_descendants([supervisor])) >= 3  # with the mount process and its spare
+    assert len(with_descendants([supervisor])) >= 2  # with the mount process
 
 
 def test_a_container_below_a_shared_limit_needs_the_flag(cgroup, volumes):

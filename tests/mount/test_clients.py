@@ -71,12 +71,12 @@ def test_the_daemons_of_a_node_accept_a_log_level(sides):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("option", ["--exclusive", "--survive"])
+@pytest.mark.parametrize("option", ["--exclusive --no-survive", "--survive"])
 def test_a_mount_that_ends_after_its_eviction_has_a_status_of_its_own(sides, option, tmp_path):
-    volume, cluster = f"ends{option}", sides.cluster
+    volume, cluster = f"ends{option.split()[0]}", sides.cluster
     cluster.dfs("volume", "create", volume)
     command = [sys.executable, "-m", "dfs.cli.main", "--cluster", cluster.dir, "mount"]
-    with subprocess.Popen([*command, "--foreground", option, volume, tmp_path]) as process:
+    with subprocess.Popen([*command, "--foreground", *option.split(), volume, tmp_path]) as process:
         try:
             wait_until(tmp_path.is_mount, 120, "the mount")
             (client,) = report(sides, "client", "list", volume)

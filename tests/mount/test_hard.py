@@ -56,7 +56,7 @@ def service(cluster, tmp_path):
 @pytest.mark.full
 def test_a_waiting_program_can_be_killed_and_a_forced_unmount_keeps_its_writes(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
-    where = cluster.mount("v", tmp_path / "m", "--hard", "--transport=kernel")
+    where = cluster.mount("v", tmp_path / "m", "--transport=kernel")
     patient, killed, idle = (start_writer(where / name) for name in ("patient", "killed", "idle"))
     for node in cluster.nodes:
         cluster.kill(node)
@@ -82,7 +82,7 @@ def test_programs_wait_can_be_killed_and_mounts_can_be_ended(cluster, service, t
     """One outage serves all cases, because it has to outlast several timeouts."""
     kinds = {
         "shared": [],
-        "exclusive": ["--exclusive"],
+        "exclusive": ["--exclusive", "--no-survive"],
         "survive": ["--survive", "--exclusive"],
         "forced": ["--exclusive", "--writeback-cache"],
         "unmounted": [],
@@ -90,10 +90,10 @@ def test_programs_wait_can_be_killed_and_mounts_can_be_ended(cluster, service, t
     }
     for name, options in kinds.items():
         cluster.dfs("volume", "create", name)
-        cluster.mount(name, tmp_path / name, "--hard", "--transport=kernel", *options)
+        cluster.mount(name, tmp_path / name, "--transport=kernel", *options)
     cluster.dfs("volume", "create", "claim")
     staged, pod = str(tmp_path / "claim"), str(tmp_path / "pod")
-    service.ask("attach", MountRequest("claim", staged, options=["hard"]))
+    service.ask("attach", MountRequest("claim", staged))
     binds.bind(staged, pod, "claim", read_only=False, single=False)
     cluster.mounts.append(pod)
     lasting = ["shared", "exclusive", "survive", "pyfuse3"]

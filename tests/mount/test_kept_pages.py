@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 does not 
 
 PAGE = 4096
 SIZE = 256 * PAGE
-CLAIM = ("--exclusive", "--hard", "--survive")
+CLAIM = ("--exclusive",)
 _numbers = itertools.count()
 
 
@@ -233,8 +233,8 @@ def test_a_stopped_mount_serves_no_old_page_after_its_lease(new_mount, stack, op
         other = None if options else new_mount()
         fd = os.open(mount / "file", os.O_RDONLY)
         wait_for_free_reads(mount, fd)
-        os.kill(mount.pid, signal.SIGSTOP)
-        reader.callback(os.kill, mount.pid, signal.SIGCONT)
+        os.kill(mount.server, signal.SIGSTOP)
+        reader.callback(os.kill, mount.server, signal.SIGCONT)
         if other:
             with (other / "file").open("r+b") as file:
                 file.write(b"other")
@@ -257,9 +257,9 @@ def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack)
         writer = ending.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, pass_fds=[fd]))
         writer.stdout.read(1)
         os.close(os.dup(fd))  # The reply disables FLUSH, for which the killed program would wait.
-        os.kill(mount.pid, signal.SIGSTOP)
-        ending.callback(os.kill, mount.pid, signal.SIGCONT)
-        status = Path(f"/proc/{mount.pid}/status")
+        os.kill(mount.server, signal.SIGSTOP)
+        ending.callback(os.kill, mount.server, signal.SIGCONT)
+        status = Path(f"/proc/{mount.server}/status")
         wait_until(lambda: "stopped" in status.read_text(), what="the stop of the mount")
         os.write(writer.stdin.fileno(), b"\n")
         wait_until(lambda: pages[:1] == b"b", what="the write in the page cache")
@@ -274,9 +274,9 @@ def withdraw_request(mount, fd):
     with ExitStack() as ending:
         program = ending.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, pass_fds=[fd]))
         program.stdout.read(1)
-        os.kill(mount.pid, signal.SIGSTOP)
-        ending.callback(os.kill, mount.pid, signal.SIGCONT)
-        status = Path(f"/proc/{mount.pid}/status")
+        os.kill(mount.server, signal.SIGSTOP)
+        ending.callback(os.kill, mount.server, signal.SIGCONT)
+        status = Path(f"/proc/{mount.server}/status")
         wait_until(lambda: "stopped" in status.read_text(), what="the stop of the mount")
         os.write(program.stdin.fileno(), b"\n")
         sleeps_in = Path(f"/proc/{program.pid}/wchan")

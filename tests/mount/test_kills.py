@@ -116,7 +116,7 @@ def test_a_mount_killed_inside_the_kernel_releases_all_callers(mount, held):
 
 @pytest.mark.full
 @pytest.mark.kernel_transport("pyfuse3 may stand still for a moment after each kill")
-@pytest.mark.parametrize("options", [(), ("--survive",)])
+@pytest.mark.parametrize("options", [("--no-survive",), ()])
 @pytest.mark.parametrize("kills", [150, pytest.param(1000, marks=pytest.mark.slow)])
 def test_many_killed_callers_do_not_disturb_the_mount(sides, options, kills):
     """Programs are killed in the middle of a request, on an otherwise idle mount."""

@@ -16,6 +16,7 @@ import pytest
 
 from dfs.mounts.serving import fence_at
 from tests.mount.differential import errno_of
+from tests.support.clusters.localcluster import mount_process
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("pyfuse3 delivers no locks")]
@@ -191,7 +192,7 @@ def test_open_file_descriptions_that_wait_for_each_other_keep_waiting(pair):
 def test_a_mount_that_was_stopped_writes_nothing_over_the_next_owner(sides):
     """A resumed mount does not know yet that its locks now belong to other clients."""
     one, two = sides.mount("stopped"), sides.mount("stopped", which=1)
-    process = int((sides.cluster.dir / "run" / "mount-stopped.pid").read_text())
+    process = mount_process(int((sides.cluster.dir / "run" / "mount-stopped.pid").read_text()))
     ours = os.open(one / "file", os.O_RDWR | os.O_CREAT)
     os.fsync(ours)
     with open(two / "file", "r+b", buffering=0) as theirs:
@@ -334,7 +335,7 @@ def test_a_counter_under_a_lock_stays_correct_despite_failures(cluster, tmp_path
     """One of two mounts is paused for longer than its locks last, and leaders are killed."""
     cluster.dfs("volume", "create", "v")
     mounts = [cluster.mount("v", tmp_path / f"m{i}") for i in range(2)]
-    stopped = int((cluster.dir / "run" / "mount-v.pid").read_text())
+    stopped = mount_process(int((cluster.dir / "run" / "mount-v.pid").read_text()))
     stop = tmp_path / "stop"
     for kind in "01":
         (mounts[0] / kind).write_text("0" * 12)

@@ -15,7 +15,7 @@ import pytest
 
 from dfs.mounts.serving import fence_at, servers_of, serving
 from dfs.system.vfs.mountinfo import mounts_at
-from tests.support.clusters.localcluster import free_ports, wait_gone
+from tests.support.clusters.localcluster import free_ports, mount_process, wait_gone
 from tests.support.waiting import wait_until
 from tests.support.workloads.lostlocks import losing_locks, opened
 
@@ -74,7 +74,7 @@ def test_health_names_a_program_that_a_restarted_mount_has_left_behind(cluster, 
 
 def test_a_paused_mount_without_a_conflict_applies_everything(cluster, tmp_path):
     one = tmp_path / "one"
-    server, _ = mount_with_lease(cluster, one, "v")
+    server = mount_process(mount_with_lease(cluster, one, "v")[0])
     write_before_a_pause(cluster, one, server, "second")
     try:
         cluster.up()
@@ -161,9 +161,9 @@ def test_a_mount_that_lost_a_lock_fails_every_call_until_one_command_replaces_it
     """The four mounts share one pause, because each pause takes 15 s."""
     port = free_ports(1)
     options = {
-        "plain": ("--metrics", port),
+        "plain": ("--metrics", port, "--no-survive", "--soft"),
         "survive": ("--survive",),
-        "unmounted": ("--hard",),
+        "unmounted": (),
         "reopen": ("--after-conflict", "reopen"),
     }
     cluster.dfs("volume", "create", "v")

@@ -14,7 +14,7 @@ import pytest
 
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support import syscalls
-from tests.support.clusters.localcluster import ROOT, LocalCluster
+from tests.support.clusters.localcluster import ROOT, LocalCluster, mount_process
 from tests.support.clusters.meteredmount import MeteredMount
 from tests.support.waiting import wait_until
 
@@ -212,6 +212,7 @@ def test_a_walk_of_many_files_costs_a_mount_little(tmp_path):
         cluster.umount(mnt)
         cluster.mount("many", mnt)
         (mount_pid,) = (pid for name, pid in pids(cluster).items() if name.startswith("mount"))
+        mount_pid = mount_process(mount_pid)
         before = resident(mount_pid)
         found = 0
         for top in mnt.iterdir():

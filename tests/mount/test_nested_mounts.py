@@ -18,7 +18,7 @@ import pytest
 from dfs.fuse.cache.validity import SHORT
 from dfs.mounts.serving import servers_of
 from dfs.system.vfs.mountinfo import mounts_at
-from tests.support.clusters.localcluster import ROOT, wait_gone
+from tests.support.clusters.localcluster import ROOT, mount_process, wait_gone
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
@@ -92,7 +92,7 @@ class Site:
             assert (self.where / point).samefile(source), f"the mount at {point} is detached"
 
 
-@pytest.fixture(params=[(), ("--survive",)], ids=["plain", "survive"])
+@pytest.fixture(params=[("--no-survive",), ("--survive",)], ids=["plain", "survive"])
 def site(request, sides, tmp_path):
     with Site(sides.cluster, tmp_path, *request.param) as site:
         site.nest()
@@ -126,7 +126,7 @@ def test_a_new_session_keeps_nested_mounts(site):
     site.take_lease()
     os.fsync(directory := os.open(site.where, os.O_RDONLY))
     os.close(directory)
-    server = (servers_of(site.pid) or [site.pid])[-1]
+    server = mount_process(site.pid)
     os.kill(server, signal.SIGSTOP)
     try:
         site.put("other", "theirs")

@@ -25,6 +25,7 @@ from tests.mount.differential import (
     put,
     user,
 )
+from tests.support.clusters.localcluster import mount_process
 from tests.support.hosts.kernelcaches import drop_caches
 from tests.support.waiting import wait_until
 
@@ -162,7 +163,7 @@ def mount_pid(where):
     """The process that serves a mount."""
     found = [int(p) for p in os.listdir("/proc") if p.isdecimal() and serves(p, where)]
     assert len(found) == 1, found
-    return found[0]
+    return mount_process(found[0])
 
 
 def serves(pid, where):

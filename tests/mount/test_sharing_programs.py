@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from tests.support.clusters.localcluster import wait_gone
+from tests.support.clusters.localcluster import mount_process, wait_gone
 from tests.support.clusters.netcluster import NetCluster
 from tests.support.waiting import wait_until
 from tests.support.workloads import sharing_programs
@@ -36,10 +36,7 @@ class Machine:
 
     def mount(self):
         pid_file = self.cluster.dir / "run" / f"mount-{self.name}.pid"
-        # On a busy machine, a pause or partition and the recovery from it can exceed the 30 s
-        # after which a soft mount returns EIO.
-        options = ("--hard", "--pid-file", pid_file)
-        self.cluster.dfs("mount", *options, "v", self.top, beside=self.name)
+        self.cluster.dfs("mount", "--pid-file", pid_file, "v", self.top, beside=self.name)
         self.pid = int(pid_file.read_text())
 
     def start_programs(self):
@@ -80,9 +77,9 @@ class Machine:
         return True
 
     def pause(self):
-        os.kill(self.pid, signal.SIGSTOP)
+        os.kill(server := mount_process(self.pid), signal.SIGSTOP)
         time.sleep(ABSENCE)
-        os.kill(self.pid, signal.SIGCONT)
+        os.kill(server, signal.SIGCONT)
 
     def cut(self):
         self.cluster.network.cut(self.cluster.nodes, [self.name])

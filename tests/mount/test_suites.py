@@ -22,6 +22,7 @@ import pytest
 from dfs.mounts.serving import servers_of
 from tests.support.clusters.block_checks import check_file_system
 from tests.support.clusters.block_volumes import supervisor_of
+from tests.support.clusters.localcluster import mount_process
 from tests.support.hosts.kernelcaches import sync_mount
 from tests.support.plugins.needs import require
 
@@ -60,7 +61,7 @@ class Place:
 
     def memory(self):
         """Resident KiB of the mount's process."""
-        status = Path(f"/proc/{self.pid}/status").read_text()
+        status = Path(f"/proc/{mount_process(self.pid)}/status").read_text()
         return int(re.search(r"VmRSS:\s+(\d+)", status)[1])
 
     def check(self):

@@ -257,8 +257,8 @@ def test_another_version_takes_over_under_running_programs(sides):
         assert mount.server() != server
         file.write(b" and after")
         assert os.pread(file.fileno(), 99, 0) == b"before and after"
-    other = sides.mount("upgraded", which=1)
-    assert "--survive" in sides.cluster.refused("mount", "--upgrade", "upgraded", other)
+    other = sides.mount("upgraded", "--no-survive")
+    assert "no supervisor" in sides.cluster.refused("mount", "--upgrade", "upgraded", other)
 
 
 @pytest.mark.full

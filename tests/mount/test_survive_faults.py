@@ -93,6 +93,7 @@ def children(pid):
 def test_a_mount_survives_killing_all_processes_but_the_supervisor(sides):
     """A kill by name or the OOM killer can do this."""
     mount = Mount(sides, "all-killed")
+    sides.cluster.dfs("mount", "--upgrade", "all-killed", mount.where)  # It then has a spare too.
     with open(mount.where / "file", "w+b", buffering=0) as file:
         for _ in range(3):
             server = mount.server()
@@ -224,16 +225,12 @@ def test_a_successor_outwaits_the_lease_of_a_stopped_mount(sides, tmp_path):
             (other.where / str(i)).mkdir()
             time.sleep(0.05)
         # The holder stops after the kill, so its lease lasts for more than `RESTART_TIMEOUT`.
-        spares = set(children(mount.supervisor)) | set(children(server))
-        for pid in spares:
-            os.kill(pid, signal.SIGSTOP)
+        os.kill(mount.supervisor, signal.SIGSTOP)
         os.kill(server, signal.SIGKILL)
         time.sleep(3)
         os.kill(holder, signal.SIGSTOP)
         began = time.monotonic()
-        for pid in spares:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
+        os.kill(mount.supervisor, signal.SIGCONT)
         (mount.where / "after").mkdir()
         assert time.monotonic() - began > 12, "the successor did not have to wait"
     finally:

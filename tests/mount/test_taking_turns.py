@@ -64,14 +64,14 @@ def test_programs_that_wait_for_a_hung_mount_delay_no_work_in_other_directories(
             (live / "ours" / "file").rename(live / "file")
             return sorted(os.listdir(live.path))
 
-        os.kill(hung.pid, signal.SIGSTOP)
+        os.kill(hung.server, signal.SIGSTOP)
         try:
             waiting = [pool.submit((live / f"theirs/{n}").exists) for n in range(100)]
             time.sleep(0.5)
             assert promptly(work) == [["file", "ours", "theirs"]]
             assert not any(each.done() for each in waiting)
         finally:
-            os.kill(hung.pid, signal.SIGCONT)
+            os.kill(hung.server, signal.SIGCONT)
         assert not any(each.result() for each in waiting)
 
 

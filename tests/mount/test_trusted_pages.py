@@ -233,6 +233,6 @@ def test_an_idle_mount_keeps_its_pages_and_so_does_a_stopped_one(new_mount, stac
     mount = new_mount()
     fd = cached_file(mount / "file", stack)
     time.sleep(3 * LEASE_SECONDS)
-    with ThreadPoolExecutor(1) as pool, stopped(mount.pid):
+    with ThreadPoolExecutor(1) as pool, stopped(mount.server):
         time.sleep(LEASE_SECONDS + 3)
         assert pool.submit(os.pread, fd, SIZE, 0).result(20) == b"a" * SIZE

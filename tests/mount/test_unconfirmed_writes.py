@@ -35,14 +35,14 @@ def mount_with_an_uncommitted_file(cluster, where, *options):
 
 
 @pytest.mark.parametrize("force", [False, True])
-@pytest.mark.parametrize("options", [(), ("--survive",)], ids=["plain", "survive"])
+@pytest.mark.parametrize("options", [("--no-survive",), ("--survive",)], ids=["plain", "survive"])
 def test_an_unmount_fails_if_the_processes_die_before_the_last_commit(
     cluster, tmp_path, options, force
 ):
     where = tmp_path / "one"
     pid, log = mount_with_an_uncommitted_file(cluster, where, *options)
     processes = with_descendants([pid])
-    assert bool(servers_of(pid)) == bool(options)
+    assert bool(servers_of(pid)) == ("--survive" in options)
     with ThreadPoolExecutor(1) as pool:
         command = pool.submit(unmounting.unmount, where, force=force)
         wait_until(

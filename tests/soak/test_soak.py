@@ -44,9 +44,9 @@ class SoakRun:
         path = f"{Path(__file__).parent / 'probe'}:{ROOT}"
         with mock.patch.dict(cluster.env, PYTHONPATH=path, DFS_CENSUS=str(base)):
             cluster.up().dfs("volume", "create", "--history", "none", HOME)
-            options = ("--hard", "--cache", 4, "--snapshots")
-            plain = cluster.mount(HOME, base / "plain", *options)
-            surviving = cluster.mount(HOME, base / "surviving", "--survive", *options)
+            options = ("--cache", 4, "--snapshots")
+            plain = cluster.mount(HOME, base / "plain", "--no-survive", *options)
+            surviving = cluster.mount(HOME, base / "surviving", *options)
             gateway = stack.enter_context(GatewayProcess(cluster))
             dashboard = stack.enter_context(DashboardServer(cluster))
             self.driver = driver = stack.enter_context(csidriver.running(base, cluster))

@@ -14,7 +14,7 @@ from dfs.metadata.collector import URGENT_CYCLES
 from dfs.mounts.serving import serving
 from tests.soak.levels import MIB
 from tests.soak.readings import cpu_seconds
-from tests.support.clusters.localcluster import wait_gone
+from tests.support.clusters.localcluster import mount_process, wait_gone
 from tests.support.clusters.meteredmount import tree, write_synced
 from tests.support.services.csidriver import Pod
 from tests.support.waiting import wait_until
@@ -123,7 +123,7 @@ class SoakWorkload:
         top = cluster.mount(volume, cluster.dir.parent / f"mount-of-{volume}")
         (pid,) = serving(top)
         yield top
-        self.unmounted_cpu += cpu_seconds([pid])
+        self.unmounted_cpu += cpu_seconds([mount_process(pid)])
         cluster.umount(top)
         cluster.mounts.remove(top)
         wait_gone(pid, TIMEOUT)

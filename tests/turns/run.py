@@ -26,7 +26,7 @@ from tests.turns.programs import CHANGES, READS, tool, tree
 
 WORK_DIRS = ("top/a", "top/b", "top/deep/c")  # where each mount does most of its work
 NAMES = ("f", "g", "log", "d", "d/f", "d/g", "d/d", "d/d/f", "link", "link/f")
-OPTIONS = (["--xattrs"], ["--xattrs"], ["--xattrs", "--survive"])
+OPTIONS = (["--xattrs"], ["--xattrs"], ["--xattrs", "--no-survive"])
 SHARE_EVERY = 10  # steps; many programs end shared leases, so the mounts earn them again
 
 

@@ -202,7 +202,7 @@ def test_a_link_is_encrypted_only_if_it_carries_enough_bytes_and_none_of_the_dat
 
 def test_a_claim_follows_its_class_in_the_chart(bench, monkeypatch, tmp_path):
     claims = bench.claims
-    assert claims.DATABASE.mount_flags() == ["--survive", "--exclusive", "--hard"]
+    assert claims.DATABASE.mount_flags() == ["--survive", "--exclusive"]
     assert claims.SHARED.mount_flags() == ["--survive"]
     monkeypatch.setattr(claims, "VALUES", tmp_path / "values.yaml")
     claims.VALUES.write_text(

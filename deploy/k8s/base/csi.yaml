@@ -21,7 +21,7 @@ reclaimPolicy: Delete
 volumeBindingMode: Immediate
 ---
 # For databases. A ReadWriteOnce or ReadWriteOncePod claim is mounted exclusively: only one machine writes.
-# The mount is hard, so a database waits out an outage. The volume is retained when its claim is deleted.
+# The volume is retained when its claim is deleted.
 # x-dfs.database gives new volumes three days of history. Unlike parameters, mount options can change in an upgrade.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -31,7 +31,7 @@ provisioner: csi.dfs
 allowVolumeExpansion: true
 reclaimPolicy: Retain
 volumeBindingMode: Immediate
-mountOptions: [hard, x-dfs.database]
+mountOptions: [x-dfs.database]
 ---
 # Block volumes, for one machine at a time: the kernel's file system, or a device with `volumeMode: Block`.
 apiVersion: storage.k8s.io/v1

@@ -27,7 +27,7 @@ spec:
       containers:
         - name: mount
           image: dfs:0.8
-          # With --survive, pods keep their open files when the mount process is killed. If the whole container is
+          # Pods keep their open files when the mount process is killed. If the whole container is
           # killed, it leaves a dead mount. Init containers do not run again on a
           # restart, so this script clears it. It also keeps pods from writing to the unmounted directory.
           # On SIGTERM the mount writes back dirty data and unmounts; no preStop hook is needed.
@@ -38,7 +38,7 @@ spec:
               while umount -l /dfs/fs 2>/dev/null; do :; done
               dfs mount-point protect /dfs/fs
               until dfs --cluster /etc/dfs/cluster.json volume info default >/dev/null; do sleep 20; done
-              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive --metrics "*:9100" default /dfs/fs
+              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --metrics "*:9100" default /dfs/fs
           env:
             - name: NODE_NAME  # lets a "volume is in use" error name the machine
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}

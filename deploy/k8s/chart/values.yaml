@@ -132,7 +132,7 @@ kv:  # the key-value gateway; see docs/kv-http.md. Its values mean the same as t
 # {name: dfs-archive, reclaimPolicy: Retain, parameters: {erasure: "4+2"}}; see docs/erasure-coding.md.
 storageClasses:
   - {name: dfs, reclaimPolicy: Delete}
-  - {name: dfs-db, reclaimPolicy: Retain, mountOptions: [hard, x-dfs.database]}  # with three days of history
+  - {name: dfs-db, reclaimPolicy: Retain, mountOptions: [x-dfs.database]}  # with three days of history
   - {name: dfs-block, reclaimPolicy: Delete, parameters: {csi.storage.k8s.io/fstype: xfs}}  # or ext4, whose syncs cost more
 oversizedClaims: warn  # for a claim that is larger than the whole cluster: warn (with an event), refuse or allow
 snapshots: false  # needs the CRDs and the controller of external-snapshotter

@@ -2,8 +2,8 @@
 
 A mount's *name*, such as mount-VOLUME-2, is the stem of its pid file and its log. A *fenced* mount
 has lost its session, and fails every call until it is replaced. A *dead* mount is still in the
-kernel, but its process has ended. With `--survive`, a *supervisor* process holds the mount, and its
-child serves the requests. A *starved* process waits for a CPU or a disk (`dfs.system.progress`).
+kernel, but its process has ended. Usually a *supervisor* process holds the mount, and its child
+serves the requests. A *starved* process waits for a CPU or a disk (`dfs.system.progress`).
 """
 
 import contextlib
@@ -176,7 +176,7 @@ def parse_failure(said: str) -> tuple[int, str] | None:
 
 
 def upgrade_mount(where: Path) -> None:
-    """Replace the process of a `--survive` mount with one of this installation.
+    """Replace the process of a surviving mount with one of this installation.
 
     Programs that use the mount keep running. Returns when the new process serves. Raises
     `DfsError`.
@@ -190,8 +190,8 @@ def upgrade_mount(where: Path) -> None:
     if supervisor is None:
         raise ConfigError(f"no dfs mount process serves {path}: `findmnt -t fuse.dfs` lists mounts")
     servers = servers_of(supervisor)
-    if b"--survive" not in command_line(supervisor) or not servers:
-        raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
+    if not servers:
+        raise ConfigError(f"the mount on {path} has no supervisor: unmount and mount it again")
     undo_handover = hand_over(supervisor)
     try:
         os.kill(supervisor, signal.SIGUSR1)  # asks it to replace its child

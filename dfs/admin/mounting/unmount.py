@@ -291,7 +291,8 @@ def _unmount_targets(where: str) -> list[DfsError]:
 
 def is_hard(pid: int) -> bool:
     """Whether a mount process waits out outages."""
-    return b"--hard" in command_line(pid)
+    arguments = command_line(pid)
+    return bool(arguments) and b"--soft" not in arguments
 
 
 def _is_volume(where: str) -> bool:

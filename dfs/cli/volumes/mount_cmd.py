@@ -73,7 +73,7 @@ def _click_option[F: Callable[..., object]](option: MountOptionSpec) -> Callable
         return time_option("--at", text=option.help)
     text = option.help_with_default + (f" [env: {option.variable}]" if option.variable else "")
     if option.is_switch:  # the negative flag overrides `dfs.toml`
-        flags = f"--{option.name}/--{option.negative or f'no-{option.name}'}"
+        flags = f"--{option.name}/--{option.off}"
         default = None if option.passes_negative else False
         return click.option(
             flags, default=default, help=text, envvar=option.variable, hidden=option.hidden
@@ -123,8 +123,8 @@ def disk_cache_options[F: Callable[..., object]](command: F) -> F:
 @click.option(
     "--upgrade",
     is_flag=True,
-    help="Replace the process of a running --survive mount with this installation of dfs, "
-    "without unmounting.",
+    help="Replace the process of a running mount with this installation of dfs, without "
+    "unmounting.",
 )
 @click.option(
     "--pid-file",
@@ -346,7 +346,7 @@ def umount(
     writes to them until the last one is closed.
 
     With --force, the mount process commits its writes and exits, and programs that still use the
-    mount get errors. During an outage, a --hard mount gives up after 30 s, and the command names
+    mount get errors. During an outage, a hard mount gives up after 30 s, and the command names
     the files that were not written.
     """
     from dfs.admin.mounting.mounts import forget_dead, runtime_dir_of

@@ -41,7 +41,7 @@ class ConfiguredCommand(click.Command):
         if not ctx.params["upgrade"]:
             file = find(_cluster_file(ctx))
         if ctx.params["at"] and ctx.get_parameter_source("survive") is ParameterSource.ENVIRONMENT:
-            ctx.params["survive"] = False
+            ctx.params["survive"] = None
         if file is not None:
             volume = ctx.params["volume"]
             if is_location(volume):

@@ -14,9 +14,6 @@ class CrashMount(Action):
     weight = 0.3
     mount = Pick(writable_mount)
 
-    def allowed(self, model):
-        return "--survive" not in model.mounts[self.mount].options
-
     def perform(self, rig, model):
         mount = model.mounts[self.mount]
         rig.visibility.sync(mount.volume)

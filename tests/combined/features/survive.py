@@ -1,4 +1,4 @@
-"""`dfs mount --survive`: programs notice nothing when the mount's process is killed or replaced."""
+"""Programs notice nothing when the mount's process is killed or replaced."""
 
 import os
 import signal
@@ -11,11 +11,11 @@ from tests.combined.features.files import write
 from tests.combined.features.handles import expect_handle, handle_of_kind
 from tests.support.clusters.localcluster import wait_gone
 
-MOUNT_OPTIONS["--survive"] = "survive"
+MOUNT_OPTIONS["--no-survive"] = "crashes"
 
 
 def surviving_mount(model, step):
-    return [name for name, mount in model.mounts.items() if "--survive" in mount.options]
+    return [name for name, mount in model.mounts.items() if "--no-survive" not in mount.options]
 
 
 def server_of(rig, mount_name):
@@ -48,7 +48,7 @@ class AppendDuringKill(Action):
     RECORDS, SIZE = 40, 100
 
     def allowed(self, model):
-        return "--survive" in model.handles[self.handle].mount.options
+        return "--no-survive" not in model.handles[self.handle].mount.options
 
     def perform(self, rig, model):
         handle, data = model.handles[self.handle], self.data(self.RECORDS * self.SIZE)

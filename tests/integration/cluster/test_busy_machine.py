@@ -275,7 +275,7 @@ def test_umount_commits_closed_files_while_the_daemons_are_starved(
     cluster, starvation, tmp_path, monkeypatch, kind
 ):
     cluster.up().dfs("volume", "create", "v")
-    where = hurried_mount(cluster, tmp_path / "mnt", *(["--hard"] if kind == "hard" else []))
+    where = hurried_mount(cluster, tmp_path / "mnt", "--hard" if kind == "hard" else "--soft")
     daemons = daemons_of(cluster.dir / "cluster.json")
 
     def starve():
@@ -293,7 +293,7 @@ def test_umount_commits_closed_files_while_the_daemons_are_starved(
 @pytest.mark.mount
 def test_umount_gives_up_on_a_cluster_that_is_down(cluster, tmp_path):
     cluster.up().dfs("volume", "create", "v")
-    where = hurried_mount(cluster, tmp_path / "mnt")
+    where = hurried_mount(cluster, tmp_path / "mnt", "--soft")
     write_unsynced(where, lambda: cluster.kill("node1", ["metadata"], signal.SIGKILL))
     with pytest.raises(DfsError, match="its last writes did not reach the cluster"):
         unmount.unmount(where)
@@ -305,7 +305,7 @@ def test_umount_reports_lost_writes_although_a_new_mount_has_its_device_number(
     cluster, tmp_path, monkeypatch
 ):
     cluster.up().dfs("volume", "create", "v")
-    where = hurried_mount(cluster, tmp_path / "mnt")
+    where = hurried_mount(cluster, tmp_path / "mnt", "--soft")
     (new,) = mounts_at(hurried_mount(cluster, tmp_path / "new"))
     write_unsynced(where, lambda: cluster.kill("node1", ["metadata"], signal.SIGKILL))
     wait = unmount._wait_for_exit

@@ -222,8 +222,8 @@ def test_concurrent_mount_commands_keep_track_of_every_mount(cluster, tmp_path):
 @pytest.mark.mount
 def test_down_ends_the_mounts_whose_pid_files_are_elsewhere(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
-    plain = cluster.mount("v", tmp_path / "a", "--pid-file", tmp_path / "a.pid")
-    surviving = cluster.mount("v", tmp_path / "b", "--survive", "--pid-file", tmp_path / "b.pid")
+    plain = cluster.mount("v", tmp_path / "a", "--no-survive", "--pid-file", tmp_path / "a.pid")
+    surviving = cluster.mount("v", tmp_path / "b", "--pid-file", tmp_path / "b.pid")
     another = ClusterDir(tmp_path / "another")  # Its mount there was ended with plain `umount`.
     another.run.mkdir(parents=True)
     (another.run / "mount-v.pid").write_text("0\n")

@@ -188,7 +188,7 @@ def test_flipped_bytes_in_a_segment_are_never_read(cluster, tmp_path):
 @pytest.mark.full
 def test_a_lost_quorum_gives_a_timely_error_and_the_mount_recovers(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
-    mnt = cluster.mount("v", tmp_path / "m")
+    mnt = cluster.mount("v", tmp_path / "m", "--soft")
     (mnt / "before").write_text("x")
     cluster.kill("node1")
     cluster.kill("node2")

@@ -10,13 +10,14 @@ import time
 import pytest
 
 from dfs.mounts.serving import fence_at
+from tests.support.clusters.localcluster import mount_process
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 
 
 def mount_pid(mnt):
-    """Process that serves a mount."""
+    """The first process of a mount, with which its other processes die."""
     want = os.fsencode(str(mnt))
     for entry in os.listdir("/proc"):
         if entry.isdigit():
@@ -94,7 +95,7 @@ def test_a_stopped_holder_is_fenced(cluster, tmp_path):
         text=True,
     )
     assert writer.stdout.readline() == "created\n"
-    pid = mount_pid(one)
+    pid = mount_process(mount_pid(one))
     for node in cluster.nodes:  # An idle mount would commit the write at once.
         cluster.kill(node, ["chunkserver"])
     print("write", file=writer.stdin, flush=True)

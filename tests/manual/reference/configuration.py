@@ -63,7 +63,8 @@ DEFAULTS = {
     "acls": "the volume's setting",
     "listen": "the address in the cluster map",
     "local-users": "root, the daemon's user and the owner of its data",
-    "survive": "`false`; `true` in `dfs-mount@`",
+    "hard": "`true`",
+    "survive": "`true`",
     "require-encryption": "`true` if `[volume.NAME]` has a key option, otherwise `false`",
     "gid": "each file's own group",
 }
@@ -101,7 +102,7 @@ VARIABLES = """
 | `DFS_READ_SOCKET_DIR` | none | A directory in which a chunkserver offers [local reads](paged-chunks.md#local-reads) to other containers of its machine. |
 | `DFS_READ_SOCKET_HOST_DIR` | the same | The path at which the readers see that directory. |
 | `DFS_POD_UID` | none | The Kubernetes pod whose [CPU weight](../kubernetes-nodes.md#cpu-and-memory) `dfs mount-service --container` raises. It must be the service's own. |
-| `DFS_OWN_CGROUP` | none | `1` declares that a `--survive` mount has its container to itself, so it may turn off the [group OOM kill](../mount-memory.md#when-memory-runs-out), and serve a [block volume](block-volumes.md#memory) under a memory limit. |
+| `DFS_OWN_CGROUP` | none | `1` declares that a surviving mount has its container to itself, so it may turn off the [group OOM kill](../mount-memory.md#when-memory-runs-out), and serve a [block volume](block-volumes.md#memory) under a memory limit. |
 | `DFS_ROTATED_LOG` | none | Set by dfs for a process whose log file it has opened, so that the process [rotates](counters.md#counters-that-roll-over) that file. |
 | `DFS_KEY_FILE` | none | File that contains the key of an encrypted volume. |
 | `DFS_KEY_COMMAND` | none | Command that prints the key. It runs without a shell. |
@@ -111,7 +112,7 @@ VARIABLES = """
 | `DFS_INDEX_MEMORY` | `128M` | The option `index-memory` of a metadata daemon. On Kubernetes, set it in the chart value `metadata.env`. |
 | `DFS_LOCAL_USERS` | none | Comma-separated users and `@groups` to trust on loopback connections, or `any`. See `local-users`. |
 | `DFS_METRICS_PORT_OFFSET` | `0` | Added to the metrics port of a daemon. The unit of each [disk](../disks.md#files-and-limits) sets it. |
-| `DFS_SURVIVE` | `0` | `1` is the same as `dfs mount --survive`. |
+| `DFS_SURVIVE` | none | `1` is the same as `dfs mount --survive`, and `0` as `--no-survive`. |
 | `DFS_FUSE_TRANSPORT` | `kernel` | The FUSE transport of a mount without a `transport` option. |
 | `NODE_NAME` | the host name | The name of this machine. Clients use it to find nearby replicas, and `dfs csi` reports it. |
 | `NO_COLOR` | not set | Disables colored output. |

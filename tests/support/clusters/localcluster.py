@@ -29,6 +29,7 @@ from dfs.env import Env
 from dfs.errors import DfsError
 from dfs.metadata.kv.replica import GET, PREFIX, partition_of_row, row_of
 from dfs.metadata.store.engine import Store
+from dfs.mounts.serving import servers_of
 from dfs.system import linux
 from tests.support.plugins import forkserver
 from tests.support.release_trees import is_release
@@ -363,6 +364,11 @@ def started(pid):
     ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
     boot = time.clock_gettime(time.CLOCK_REALTIME) - time.clock_gettime(time.CLOCK_BOOTTIME)
     return boot + ticks / os.sysconf("SC_CLK_TCK")
+
+
+def mount_process(pid):
+    """The process that serves requests, given the process in a mount's pid file."""
+    return (servers_of(pid) or [pid])[-1]
 
 
 def wait_gone(pid, timeout=60):

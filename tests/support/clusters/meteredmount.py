@@ -16,7 +16,7 @@ from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.client.session.leases.lease_planner import READ_AFTER
 from dfs.client.session.leases.name_changes import SHARE_AFTER
 from dfs.fuse.protocol import Opcode
-from tests.support.clusters.localcluster import free_ports
+from tests.support.clusters.localcluster import free_ports, mount_process
 from tests.support.waiting import wait_until
 
 LEASE_TIMEOUT = 90  # seconds; a contended directory is not requested for up to a minute
@@ -42,6 +42,11 @@ class MeteredMount:
     def pid(self):
         """The mount process, or its supervisor."""
         return int(self._pid_file.read_text())
+
+    @property
+    def server(self):
+        """The process that serves requests."""
+        return mount_process(self.pid)
 
     def metric(self, name):
         """The value of `dfs_mount_NAME`, or the count of FUSE requests of the kind NAME."""

@@ -6,8 +6,7 @@ launcher, with the command line, environment, descriptors and session of a new p
 
 A template imports only what its program imports.  Each node has its own templates and mounts take
 turns among several, so the processes of a cluster still differ in their hash seeds.  Programs of
-the manual, of containers, of network namespaces and of older releases start as new interpreters,
-and so do mounts with `--survive`.
+the manual, of containers, of network namespaces and of older releases start as new interpreters.
 """
 
 import contextlib
@@ -60,7 +59,7 @@ class Templates:
 
     def Popen(self, command, **options):  # noqa: N802 - the name in `subprocess`
         *launcher, program = command[: len(LAUNCHER) + 1]
-        if launcher != LAUNCHER or program not in MODULES or "--survive" in command:
+        if launcher != LAUNCHER or program not in MODULES:
             return subprocess.Popen(command, **options)
         log, env, passed = (options.pop(name) for name in ("stdout", "env", "pass_fds"))
         assert options == {"stdin": self.DEVNULL, "stderr": log, "start_new_session": True}

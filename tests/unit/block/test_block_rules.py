@@ -48,14 +48,15 @@ def test_a_file_system_is_full_by_its_blocks_or_its_inodes(free_blocks, free_ino
     ("given", "may_pin", "access"),
     [
         ("--read-only", False, {"--exclusive", "--survive"}),
-        ("--read-only", True, {"--read-only"}),
+        ("--read-only", True, {"--read-only", "--no-survive"}),
         ("--at=snapshot:a", False, set()),
     ],
 )
 def test_a_read_only_target_never_gets_a_changing_image(given, may_pin, access):
-    flags, target = divide([given, "--survive"], may_pin=may_pin)
+    flags, target = divide([given, "--no-survive", "--soft"], may_pin=may_pin)
     assert target == TargetOptions(read_only=True)
-    assert set(flags) & {"--exclusive", "--survive", "--read-only"} == access
+    assert "--soft" not in flags
+    assert set(flags) & {"--exclusive", "--survive", "--no-survive", "--read-only"} == access
 
 
 @pytest.mark.parametrize("flag", ["--root-squash", "--gid=0", "--after-conflict=reopen"])

@@ -12,6 +12,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import ANY
 
 import kubernetes_validate
 import pytest
@@ -516,7 +517,8 @@ def test_an_upgrade_keeps_immutable_fields_and_chosen_values(tmp_path, release):
     for name in pods(before):
         assert before[name]["spec"] | {"template": 0} == after[name]["spec"] | {"template": 0}
     databases = "StorageClass/dfs-db"
-    assert after[databases] == before[databases] | {"mountOptions": ["hard", DATABASE]}
+    assert after[databases] == before[databases] | {"mountOptions": ANY}
+    assert DATABASE in after[databases]["mountOptions"]
     assert pods(after)["DaemonSet/mounts"]["containers"][0]["resources"]["requests"]["cpu"] == "1"
     assert not pods(after)["Deployment/setup"].keys() & {"priorityClassName", "tolerations"}
 

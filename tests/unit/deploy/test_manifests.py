@@ -132,7 +132,7 @@ def test_the_manifests_use_the_name_of_the_driver():
     assert ("CSIDriver", NAME) in found
     for name in ("dfs", "dfs-db", "dfs-block"):
         assert found["StorageClass", name]["provisioner"] == NAME
-    assert found["StorageClass", "dfs-db"]["mountOptions"] == ["hard", "x-dfs.database"]
+    assert found["StorageClass", "dfs-db"]["mountOptions"] == ["x-dfs.database"]
     (snapshots,) = documents(DEPLOY / "k8s/snapshots/class.yaml")
     assert snapshots["driver"] == NAME
     node = found["DaemonSet", "csi-node"]["spec"]["template"]["spec"]

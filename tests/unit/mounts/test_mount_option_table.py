@@ -17,7 +17,7 @@ from dfs.csi.refusal import Refused
 from dfs.csi.requests import VolumeAccess
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.fuse import program
-from dfs.fuse.arguments import MountArguments
+from dfs.fuse.arguments import MountArguments, for_mount_processes
 from dfs.mounts.fstab import program_arguments
 from dfs.mounts.mount_options import CONFLICTS, MOUNT_OPTIONS
 from dfs.mountservice import dockervolume
@@ -38,6 +38,7 @@ VALUES = {
     "cache_size": "1G",
     "source": "name",
 }
+ON_BY_DEFAULT = ("hard", "survive")
 every_option = pytest.mark.parametrize("option", MOUNT_OPTIONS, ids=lambda option: option.name)
 
 
@@ -92,7 +93,8 @@ def test_a_flag_of_dfs_mount_reaches_the_mount_process(option, started):
     assert dfs_mount().exit_code == 0
     assert dfs_mount(*(f"--{written(one)}" for one in with_required(option))).exit_code == 0
     assert started[0] == []
-    assert received(started[0])[option.key] != parsed(option)
+    is_default = received(started[0])[option.key] == parsed(option)
+    assert is_default == (option.key in ON_BY_DEFAULT)
     assert received(started[1])[option.key] == parsed(option)
 
 
@@ -179,15 +181,50 @@ def test_a_flag_overrides_a_conflicting_option_in_the_file(keys, started, tmp_pa
         assert started.pop() == [f"--{written(flag)}"]
 
 
-@pytest.mark.parametrize(("key", "in_fstab"), [("xattrs", "noxattr"), ("acls", "noacl")])
+@pytest.mark.parametrize(
+    ("key", "in_fstab"),
+    [("xattrs", "noxattr"), ("acls", "noacl"), ("hard", "soft"), ("survive", "no-survive")],
+)
 def test_a_switch_that_may_be_on_by_default_can_be_turned_off(key, in_fstab, started, tmp_path):
-    assert dfs_mount(f"--no-{key}").exit_code == 0
+    assert dfs_mount(f"--{BY_KEY[key].off}").exit_code == 0
     with pytest.raises(SystemExit):
         mount_helper.mount_main(["v", "m", "-o", in_fstab])
     (tmp_path / "dfs.toml").write_text(f"[mount]\n{key} = false")
     assert dfs_mount().exit_code == 0
-    in_docker = dockervolume.parse("v", {key: "false"}).options
-    assert [received(each)[key] for each in (*started, program_arguments(in_docker))] == [False] * 4
+    for in_docker in ({key: "false"}, {in_fstab: ""}):
+        started.append(dockervolume.parse("v", in_docker).mount("/m").arguments())
+    assert [received(each)[key] for each in started] == [False] * 5
+
+
+def test_a_container_has_a_hard_mount_that_survives_with_either_transport():
+    for options in ({}, {"transport": "pyfuse3"}):
+        values = received(dockervolume.parse("v", options).mount("/m").arguments())
+        assert (values["hard"], values["survive"]) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("flags", "variable", "survives"),
+    [
+        ("--at=yesterday", "", False),
+        ("--transport pyfuse3", "", False),
+        ("", "pyfuse3", False),
+        ("--transport=kernel", "pyfuse3", True),
+        ("--survive", "pyfuse3", True),
+    ],
+)
+def test_survival_is_not_implied_for_mounts_that_cannot_have_it(
+    flags, variable, survives, monkeypatch
+):
+    monkeypatch.setenv("DFS_FUSE_TRANSPORT", variable)
+    assert received(flags.split())["survive"] is survives
+
+
+@every_option
+def test_a_supervisor_passes_an_option_on(option):
+    words = ["/m", "--volume=v", "--soft", "--log", "l", "--verbose", "--ready-fd=7"]
+    given = program.parse([*words, f"--{written(option)}"])
+    passed = for_mount_processes(given)
+    assert (program.parse(passed), passed[-1]) == (given, "/m")
 
 
 @pytest.mark.parametrize("flag", ["--dev", "--suid"])
@@ -230,7 +267,9 @@ def test_the_table_is_cheap_to_import():
 def test_the_parsed_arguments_have_the_type_of_each_option():
     def kind(option):
         if option.is_switch:
-            return bool | None if option.passes_negative else bool
+            return (
+                bool | None if option.passes_negative and option.key not in ON_BY_DEFAULT else bool
+            )
         value = int if option.bounds else str
         if option.multiple:
             return list[value]

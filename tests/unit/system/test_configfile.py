@@ -163,7 +163,7 @@ def test_volume_options_override_general_mount_options(write, mounted, monkeypat
     assert mounted("--no-relatime", "--no-exclusive") == {"root_squash", "1:2"}
 
 
-def test_a_unit_can_make_survive_the_default(write, mounted, monkeypatch):
+def test_the_file_and_the_command_line_override_dfs_survive(write, mounted, monkeypatch):
     monkeypatch.setenv("DFS_SURVIVE", "1")
     assert mounted() == {"survive"}
     assert mounted("--no-survive") == set()

@@ -37,7 +37,7 @@ optional keys are restored only for the values of release 0.2.
 {{- /* COMPAT(0.5): its class dfs-db is only hard, and that of 0.4 has no options. Kubernetes allows changing the mount options of a class. */ -}}
 {{- range .Values.storageClasses -}}
   {{- if and (eq (toString .name) "dfs-db") (or (not (hasKey . "mountOptions")) (deepEqual .mountOptions (list "hard"))) -}}
-    {{- $_ := set . "mountOptions" (list "hard" "x-dfs.database") -}}
+    {{- $_ := set . "mountOptions" (list "x-dfs.database") -}}
   {{- end -}}
 {{- end -}}
 {{- /* COMPAT(0.4): its defaults lack `failover`, so setting one of its values must not drop the others. */ -}}

@@ -22,7 +22,7 @@ spec:
             - {name: DFS_OWN_CGROUP, value: "1"}  # an OOM kill must not end the whole container
             - {name: DFS_MEMORY_LEDGER, value: /dev/shm/dfs.memory}  # fit the caches to the limit and the node
             - {name: DFS_CLIENT_NOTE, value: /dev/shm/dfs.client}  # a restarted container escapes no fence
-          # With --survive, pods keep their open files when the mount process is killed. If the whole container is
+          # Pods keep their open files when the mount process is killed. If the whole container is
           # killed, it leaves a dead mount. Init containers do not run again on a
           # restart, so this script clears it. It also keeps pods from writing to the unmounted directory.
           # On SIGTERM the mount writes back dirty data and unmounts; no preStop hook is needed.
@@ -33,7 +33,7 @@ spec:
               while umount -l /dfs/fs 2>/dev/null; do :; done
               dfs mount-point protect /dfs/fs
               until dfs --cluster /etc/dfs/cluster.json volume info default >/dev/null; do sleep 20; done
-              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive{{ if .Values.mountDefault.metrics }} --metrics "*:9100"{{ end }} default /dfs/fs
+              exec dfs --cluster /etc/dfs/cluster.json mount --foreground{{ if .Values.mountDefault.metrics }} --metrics "*:9100"{{ end }} default /dfs/fs
           {{- if .Values.mountDefault.metrics }}
           ports:
             - {name: mount-metrics, containerPort: 9100}

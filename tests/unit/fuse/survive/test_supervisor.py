@@ -55,9 +55,15 @@ control.send(b"s")
 """
 
 
-@pytest.mark.parametrize(("limit", "wait", "status"), [(60, 0.8, 0), (0.5, 30, 1)])
-def test_a_successor_that_waits_has_a_longer_limit(limit, wait, status, tmp_path):
+@pytest.mark.parametrize(
+    ("limit", "wait", "is_unmounted", "status"),
+    [(60, 0.8, True, 0), (0.5, 30, True, 1), (0.2, 0.8, False, 0)],
+)
+def test_a_successor_that_waits_has_a_longer_limit_or_none(
+    limit, wait, is_unmounted, status, tmp_path
+):
     limits = f"supervisor.RESTART_TIMEOUT, supervisor.START_TIMEOUT = 0.4, {limit}"
+    limits += f"; supervisor.is_disconnected = lambda _: {is_unmounted}"
     script = SUPERVISOR.replace("sys.exit", f"{limits}; supervisor.POLL_INTERVAL = 0.05; sys.exit")
     command = [sys.executable, "-c", script, SLOW_SUCCESSOR, str(wait), tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
