@@ -299,22 +299,22 @@ def test_a_mount_ends_with_its_supervisor(sides):
 
 
 @pytest.mark.full
-def test_a_mount_ends_if_no_successor_can_start(cluster, tmp_path):
-    """No successor can start without a quorum, and after 15 s other clients could take the volume."""
+def test_a_soft_mount_keeps_its_writes_while_no_successor_can_start(cluster, tmp_path):
+    """No successor can start without a quorum."""
     cluster.dfs("volume", "create", "v")
-    where = cluster.mount("v", tmp_path / "m", "--survive")
-    supervisor = int((cluster.dir / "run" / "mount-v.pid").read_text())
-    file = os.open(where / "file", os.O_CREAT | os.O_WRONLY)
-    (server,) = servers_of(supervisor)
-    for node in cluster.nodes:
-        cluster.kill(node)
-    os.kill(server, signal.SIGKILL)
-    start = time.monotonic()
-    with pytest.raises(OSError, match=r".") as e:
-        os.write(file, b"x")
-    with contextlib.suppress(OSError):
-        os.close(file)
-    assert e.value.errno in (errno.ECONNABORTED, errno.ENOTCONN)
-    assert time.monotonic() - start < 40
-    wait_gone(supervisor)
-    wait_until(lambda: mounts_at(where) == [], what="it is unmounted")
+    where = cluster.mount("v", tmp_path / "m", "--soft", "--exclusive")
+    (server,) = servers_of(int((cluster.dir / "run" / "mount-v.pid").read_text()))
+    log = cluster.dir / "log" / "mount-v.log"
+    with open(where / "file", "wb", buffering=0) as file:
+        file.write(b"synced")
+        os.fsync(file.fileno())
+        for node in cluster.nodes:
+            cluster.kill(node)
+        try:
+            file.write(b", accepted")
+            os.kill(server, signal.SIGKILL)
+            wait_until(lambda: "exited with status 1" in log.read_text(), 120, "a failed successor")
+        finally:
+            cluster.up()
+        os.fsync(file.fileno())
+    assert cluster.dfs("cat", "v:/file").stdout == "synced, accepted"
