@@ -63,6 +63,9 @@ __all__ = [
 
 OPERATOR = -1  # in `ClusterMap.banned`, instead of a node's number
 FIRST_OPERATOR = bytes(16)  # id of the credential that a cluster is made with
+# This entry of `banned` says that the founder chose fewer than three replicas. Like the operators,
+# it has an unused node number, so that every release reads the map and passes the entry on.
+CHOSEN_FACTOR = (-5, b"chosen n below 3")
 # Positions in the pairs that have a value for each of `ROLES`, such as `ClusterMap.tables`.
 # The index `role == CHUNK` selects the same positions.
 OF_METADATA, OF_CHUNKS = 0, 1
@@ -125,11 +128,12 @@ class ClusterMap(MapContent):
 
         `params` default to three copies (fewer with fewer nodes), `voters` to at most seven
         metadata nodes. With `grow`, the default is always three copies, and a role with too few
-        nodes has one copy on each until more nodes join.
+        nodes has one copy on each until more nodes join. Given `params` never grow by themselves.
         """
         members = in_order(nodes)
         counts = [sum(node.weight(role) > 0 for node in members) for role in ROLES]
         default = ReplicationParams() if grow else ReplicationParams.for_nodes(max(1, min(counts)))
+        chosen = (CHOSEN_FACTOR,) if params and params.n < ReplicationParams().n else ()
         params = params or default
         tables, calibrated = place(members, params, ((), ()), narrowest=(1, 1) if grow else None)
         return cls(
@@ -139,7 +143,7 @@ class ClusterMap(MapContent):
             params=params,
             nodes=members,
             voters=first_voters(members, voters),
-            banned=(founding_entry(NEWEST),),
+            banned=(*chosen, founding_entry(NEWEST)),
             tables=tables,
             changes=((1,) * PARTITIONS, (1,) * PARTITIONS),
             calibrated=calibrated,
@@ -401,6 +405,14 @@ class ClusterMap(MapContent):
     def founding_format(self) -> int:
         """The format level with which the cluster was created. An operator may have raised it."""
         return founding_level(self.banned)
+
+    @property
+    def has_chosen_factor(self) -> bool:
+        """Whether the founder chose parameters other than the defaults, as far as the map can tell.
+
+        Releases before 0.8 did not record that, so only unusual quorums reveal it in their maps.
+        """
+        return CHOSEN_FACTOR in self.banned or self.params != ReplicationParams.for_nodes(self.n)
 
     @property
     def leaving(self) -> Row:

@@ -18,7 +18,8 @@ from dfs.admin.membership.join import complete_cluster, serve_here
 from dfs.auth.authority import FILE as AUTHORITY
 from dfs.auth.authority import read as read_authority
 from dfs.cluster.address import is_local
-from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
+from dfs.cluster.founding import first_map
+from dfs.cluster.map import ROLES, ClusterNode
 from dfs.errors import ConfigError
 from dfs.system.vfs import pathcheck
 
@@ -56,7 +57,7 @@ def members(machines: list[str]) -> list[ClusterNode]:
     return nodes
 
 
-async def found_cluster(nodes: list[ClusterNode], grow: bool = False) -> list[str]:
+async def found_cluster(nodes: list[ClusterNode]) -> list[str]:
     """Create the cluster and the local node. Return the join commands for the other machines."""
     machine.check()
     own = await _find_own(nodes)
@@ -67,7 +68,7 @@ async def found_cluster(nodes: list[ClusterNode], grow: bool = False) -> list[st
         )
     await machine.prepare()
     if not pathcheck.exists(etc.file):
-        etc.create(ClusterMap.create(secrets.token_bytes(16), nodes, grow=grow), [], secure=True)
+        etc.create(first_map(secrets.token_bytes(16), nodes), [], secure=True)
     cluster = etc.load_map()
     node = next(node for node in cluster.nodes if node.name == own.name)
     authority = etc.path / AUTHORITY

@@ -115,7 +115,7 @@ _ZONES = click.option(
     "--machines",
     metavar="HOST,HOST,...",
     help="Create one node on each of these machines, run by systemd. This machine must be one "
-    "of them. Cannot be used with other options, except --grow and --json.",
+    "of them. Cannot be used with other options, except --json.",
 )
 @click.option(
     "--secure/--insecure",
@@ -126,8 +126,8 @@ _ZONES = click.option(
 @click.option(
     "--grow",
     is_flag=True,
-    help="With fewer than three nodes: add copies of all data and metadata as nodes join, until "
-    "there are three.",
+    expose_value=False,
+    help="Has no effect, because every cluster adds copies as it grows to three hosts.",
 )
 def init(
     directory: Path,
@@ -139,7 +139,6 @@ def init(
     spec: Path | None,
     machines: str | None,
     secure: bool,
-    grow: bool,
 ) -> JsonObject:
     """Create a cluster.
 
@@ -159,7 +158,6 @@ def init(
       dfs cluster init --dir /srv/dfs --nodes 5 --zones 3 --base-port 7500
       dfs cluster init --nodes 3 --disks 4
       dfs cluster init --dir /srv/dfs --nodes 1 --host 10.0.0.1
-      dfs cluster init --dir /srv/dfs --nodes 1 --grow
       dfs cluster init --dir /etc/dfs --spec nodes.yaml
       dfs cluster init --machines 10.0.0.1,10.0.0.2,10.0.0.3
     """
@@ -169,10 +167,11 @@ def init(
     from dfs.cluster.address import is_local
     from dfs.cluster.disks import owner_of, size_warning
     from dfs.cluster.domains import avoidable_sharing, sharing_warning
-    from dfs.cluster.map import ROLES, ClusterMap, ReplicationParams
+    from dfs.cluster.founding import first_map
+    from dfs.cluster.map import ROLES
 
     if machines is not None:
-        return _found_on_machines(machines, grow)
+        return _found_on_machines(machines)
     paths: dict[str, Path] = {}
     if spec is None:
         members = local_nodes(nodes, zones or min(3, nodes), base_port, host, disks)
@@ -185,11 +184,7 @@ def init(
                 "--host cannot be used with --spec, because the spec file gives the addresses"
             )
         members, params, paths = read_layout(spec)
-        if grow and params not in (None, ReplicationParams()):
-            raise click.UsageError(
-                f"--grow needs the default replication parameters: remove `replication` from {spec}"
-            )
-    new = ClusterMap.create(secrets.token_bytes(16), members, params=params, grow=grow)
+    new = first_map(secrets.token_bytes(16), members, params)
     kept = min(map(new.copies, ROLES))
     nearby = [
         node
@@ -209,7 +204,7 @@ def init(
     )
     counts = {role: sum(node.weight(role) > 0 for node in new.nodes) for role in ROLES}
     least = min(counts, key=lambda role: counts[role])
-    if new.n < 3 <= max(counts.values()):
+    if params is None and new.n < 3 <= max(counts.values()):
         click.echo(
             f"WARNING: the cluster has only {count(counts[least], f'{least} node')}, so "
             f"all data and metadata {'has 1 copy' if new.n == 1 else f'has {new.n} copies'}",
@@ -277,7 +272,7 @@ def _created(directory: "ClusterDir", join_commands: list[str]) -> JsonObject:
     }
 
 
-def _found_on_machines(machines: str, grow: bool) -> JsonObject:
+def _found_on_machines(machines: str) -> JsonObject:
     from dfs.admin.local import ClusterDir
     from dfs.admin.machine import ETC
     from dfs.admin.membership.founding import found_cluster, members
@@ -291,7 +286,7 @@ def _found_on_machines(machines: str, grow: bool) -> JsonObject:
     ]
     if given:
         raise click.UsageError(f"{given[0]} and --machines cannot be used together")
-    lines = run_async(found_cluster, members([part.strip() for part in machines.split(",")]), grow)
+    lines = run_async(found_cluster, members([part.strip() for part in machines.split(",")]))
     if lines:
         click.echo(
             "Within an hour, run the matching command as root on each of the other machines:"

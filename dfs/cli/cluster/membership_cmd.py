@@ -432,15 +432,17 @@ def reset(cluster_path: str | None) -> JsonObject:
 @json_result
 @click.argument("number", type=click.IntRange(1))
 def copies(cluster_path: str | None, number: int) -> JsonObject:
-    """Stage a higher replication factor for the cluster.
+    """Stage a replication factor for the cluster.
 
     The factor applies to all metadata, and to the data of every volume that has no factor of
     its own. It can be raised to 2 or 3, and cannot be lowered. The cluster needs nodes on NUMBER
-    hosts, so stage new nodes first.
+    hosts.
+
+    The change that adds a second or third host raises the factor without this command. To prevent
+    that, stage the current factor with the new nodes.
 
     \b
     Example:
-      dfs cluster node add node2 node3
       dfs cluster copies 3
       dfs cluster plan
       dfs cluster apply --epoch 2

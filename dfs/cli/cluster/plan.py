@@ -8,11 +8,11 @@ from dfs.base.formatting import count
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.common.invocation import echo_json
 from dfs.cli.display.tables import print_table
+from dfs.cluster.founding import first_map
 from dfs.cluster.label_spelling import spelling_warnings
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterNode, ReplicationParams
 from dfs.cluster.placement import Balance, balance
 from dfs.cluster.tables import candidates as as_candidates
-from dfs.cluster.tables import place
 
 UNEVEN = 0.1  # a share that differs more from its ideal is worth a warning
 
@@ -52,11 +52,11 @@ def show_plan(nodes: list[ClusterNode], params: ReplicationParams | None, *, as_
     Raises `ConfigError` if it could make no map.
     """
     nodes = sorted(nodes, key=lambda node: node.number)
-    counts = [sum(node.weight(role) > 0 for node in nodes) for role in ROLES]
-    params = params or ReplicationParams.for_nodes(max(1, min(counts)))
-    tables, _ = place(nodes, params, ((), ()))
+    first = first_map(bytes(16), nodes, params)
+    # A role with too few nodes has one replica on each.
+    of_role = {role: params or ReplicationParams.for_nodes(first.copies(role)) for role in ROLES}
     plans = {}
-    for role, rows in zip(ROLES, tables, strict=True):
+    for role, rows in zip(ROLES, first.tables, strict=True):
         members = [node for node in nodes if node.weight(role) > 0]
         index = {node.number: i for i, node in enumerate(members)}
         found = balance(as_candidates(members, role), [[index[x] for x in row] for row in rows])
@@ -64,8 +64,9 @@ def show_plan(nodes: list[ClusterNode], params: ReplicationParams | None, *, as_
     for warning in spelling_warnings(nodes):
         click.echo(f"WARNING: {warning}", err=True)
     if as_json:
-        echo_json({role: _as_json(plan, role, params) for role, plan in plans.items()})
+        echo_json({role: _as_json(plan, role, of_role[role]) for role, plan in plans.items()})
         return
+    params = min(of_role.values(), key=lambda each: each.n)
     click.echo(
         f"{count(params.n, 'copy')} of each of {PARTITIONS} partitions; "
         f"write quorum {params.w}, read "
@@ -74,7 +75,7 @@ def show_plan(nodes: list[ClusterNode], params: ReplicationParams | None, *, as_
     for role in (METADATA, CHUNK):
         members, found_balance = plans[role]
         _table(role, members, found_balance)
-        for line in words(members, found_balance, params):
+        for line in words(members, found_balance, of_role[role]):
             click.echo(f"  {line}")
 
 

@@ -273,8 +273,8 @@ def _widening(m: ClusterMap, after: ClusterMap) -> Iterable[str]:
     """Warn about the side effects of more replicas."""
     if after.n > m.n:
         yield (
-            "the replication factor cannot be lowered again, and the cluster cannot be downgraded"
-            " to release 0.2 or 0.1 afterwards"
+            f"this change raises the replication factor from {m.n} to {after.n}, and it cannot be"
+            f" lowered again: to keep it, stage `dfs cluster copies {m.n}`"
         )
     if m.copies(METADATA) < after.copies(METADATA) == 2:
         yield "with two replicas, a write needs both: only three replicas tolerate a failed node"

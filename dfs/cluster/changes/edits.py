@@ -13,8 +13,8 @@ from dataclasses import astuple, dataclass, replace
 from typing import Any, NoReturn
 
 from dfs.cluster.address import is_nowhere, nowhere
-from dfs.cluster.changes.growth import check_hosts, raised
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
+from dfs.cluster.changes.growth import MAX_RAISED, check_hosts, grown, raised
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode, ReplicationParams
 from dfs.errors import ConfigError, RemoteProtocolError
 
 
@@ -122,7 +122,10 @@ class SetDomains:
 
 @dataclass(frozen=True, slots=True)
 class SetCopies:
-    """Raise the replication factor of all metadata, and of file data without its own factor."""
+    """Set the replication factor of all metadata, and of file data without its own factor.
+
+    The factor cannot fall. Naming the current one keeps the change's new hosts from raising it.
+    """
 
     copies: int
 
@@ -201,7 +204,7 @@ def describe(edit: Edit) -> str:
             labels = (f"{field} {label or '(none)'}" for field, label in edit.labels().items())
             return f"place {name} in {', '.join(labels)}"
         case SetCopies(copies):
-            return f"raise the replication factor to {copies}"
+            return f"set the replication factor to {copies}"
         case Drain(name) | Undrain(name) | Remove(name):
             return f"{_NAMES[type(edit)]} {name}"
 
@@ -217,7 +220,7 @@ def apply_edits(m: ClusterMap, edits: Sequence[Edit]) -> ClusterMap:
     for edit in edits:
         draft.apply(edit)
     out = draft.out[METADATA], draft.out[CHUNK]
-    new = m.begin(draft.nodes, leaving=draft.leaving, out=out, params=draft.params)
+    new = m.begin(draft.nodes, leaving=draft.leaving, out=out, params=draft.params())
     if new.n > m.n:
         check_hosts(new)
     return new
@@ -302,7 +305,7 @@ class _Draft:
     def __init__(self, m: ClusterMap) -> None:
         self._map = m
         self._number = m.number_for_new()
-        self.params = m.params
+        self._copies: int | None = None  # the factor that an edit has named
         self.nodes = list(m.nodes)
         self.leaving = list(m.leaving)
         self.out = {role: set(m.out(role)) for role in ROLES}
@@ -331,7 +334,16 @@ class _Draft:
             case SetDomains():
                 self._set_domains(edit)
             case SetCopies(copies):
-                self.params = raised(self._map.params, copies)
+                self._copies = copies
+
+    def params(self) -> ReplicationParams:
+        """The replication parameters after the edits; raises `ConfigError`."""
+        if self._copies is None:
+            away = {*self.leaving, *self.out[METADATA], *self.out[CHUNK]}
+            return grown(self._map, (node for node in self.nodes if node.number not in away))
+        if self._copies == self._map.n < MAX_RAISED:
+            return self._map.params
+        return raised(self._map.params, self._copies)
 
     def _find(self, name: str, *, departing: bool = False) -> int:
         """The index of a node in `nodes`.

@@ -10,10 +10,16 @@ quorums. All of A must be fenced and have pushed before reads move to B.
 Journals and intents use majorities of a journal's members, and never read N. Chunk IDs contain no
 factor unless the volume has its own, so existing chunks follow the table. The transition has at
 least three epochs and each can add a voter, so three voters choose its last map.
+
+The change that gives both roles their second or third host raises N by itself, unless the founder
+chose N or the change names one. A later host does not, because a cluster with three hosts and fewer
+replicas may have been meant that way. Health reports such a cluster instead.
 """
 
+from collections.abc import Iterable
+
 from dfs.base.formatting import count
-from dfs.cluster.map import ROLES, ClusterMap, ReplicationParams
+from dfs.cluster.map import ROLES, ClusterMap, ClusterNode, ReplicationParams
 from dfs.errors import ConfigError
 
 MAX_RAISED = 3  # a larger majority, capped at the three old replicas, would need all of them
@@ -35,6 +41,30 @@ def raised(params: ReplicationParams, copies: int) -> ReplicationParams:
             f" failed node would stop writes during that change: {per_volume}"
         )
     return ReplicationParams.for_nodes(copies)
+
+
+def _possible_copies(nodes: Iterable[ClusterNode]) -> int:
+    """The highest factor to which a cluster of these nodes can be raised."""
+    members = list(nodes)
+    hosts = (len({node.host for node in members if node.weight(role) > 0}) for role in ROLES)
+    return min(MAX_RAISED, *hosts)
+
+
+def grown(m: ClusterMap, members: Iterable[ClusterNode]) -> ReplicationParams:
+    """The parameters of a change that names no factor, after which `members` store the data.
+
+    Raises `ConfigError` if the factor should rise but cannot yet.
+    """
+    copies = _possible_copies(members)
+    if m.has_chosen_factor or copies <= max(m.n, _possible_copies(m.nodes)):
+        return m.params
+    if m.transition is not None:
+        raise ConfigError(
+            f"this change raises the replication factor to {copies}, which must wait for the change"
+            " that is under way: repeat it after `dfs cluster wait`, or keep the factor by first"
+            f" staging `dfs cluster copies {m.n}`"
+        )
+    return raised(m.params, copies)
 
 
 def check_hosts(m: ClusterMap) -> None:

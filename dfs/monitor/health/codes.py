@@ -397,12 +397,23 @@ _TYPES = (
         "REDUNDANCY_REDUCED",
         WARNING,
         "The cluster's layout protects less than it should",
-        "The cluster has too few nodes for its replication factor, because it was created with"
-        " `--grow` or went through a forced recovery. Or replicas share a host, because"
+        "The cluster has too few nodes for its replication factor, because it has not grown to"
+        " three hosts yet or went through a forced recovery. Or replicas share a host, because"
         " there are too few hosts or the nodes of one host are in different zones. Or the"
         " cluster has too few hosts for erasure-coded data that it has recovered or received.",
         "Add nodes on other hosts with `dfs cluster node add`, or correct the zones.",
         "operations.md",
+    ),
+    CheckType(
+        "TOO_FEW_COPIES",
+        WARNING,
+        "Data has fewer copies than the cluster's hosts allow",
+        "The cluster has gained hosts without raising its replication factor, as releases before"
+        " 0.8 did, or only its chunkservers have. One failed host makes the named data unavailable,"
+        " and can lose it.",
+        "Run the commands in the details, which also copy the existing data. Mute the check if you"
+        " want that few copies.",
+        "operations.md#growing-to-three-copies",
     ),
     CheckType(
         "CHANGE_STUCK",

@@ -14,7 +14,8 @@ from dfs.client.capacity import is_full
 from dfs.client.data.quotas.fullness import fullness
 from dfs.client.registry import CREATED
 from dfs.client.session.naming import parse_session_name
-from dfs.cluster.map import CHUNK, METADATA
+from dfs.cluster.changes.growth import MAX_RAISED
+from dfs.cluster.map import CHUNK, METADATA, ROLES
 from dfs.errors import DfsError
 from dfs.monitor.observation import ClusterObservation, Finding
 from dfs.monitor.report import VolumeSummary
@@ -35,6 +36,7 @@ def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about stored data."""
     for rule in (_lost, _audited, _refilling, _unavailable, _stripes, _backups, _old_clients):
         yield from rule(seen)
+    yield from _few_copies(seen)
     yield from _mount_conflicts(seen)
     yield from _waiting_block_volumes(seen)
     yield from seen.directories
@@ -47,6 +49,30 @@ def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
             yield "BLOCK_VOLUME_SILENT", volume.name, printable(mount.program + where)
         if volume.invalid_settings:
             yield "SETTING_INVALID", volume.name, "; ".join(volume.invalid_settings)
+
+
+def _few_copies(seen: ClusterObservation) -> Iterator[Finding]:
+    """Name the data whose replication factor has not followed the number of hosts."""
+    m = seen.map
+    if m.has_chosen_factor or m.n >= MAX_RAISED:
+        return
+    has = "has 1 copy" if m.n == 1 else f"has {m.n} copies"
+    possible = min(MAX_RAISED, *map(m.count_hosts, ROLES))
+    raising = (
+        f"run `dfs cluster copies {possible}`, and then the `dfs cluster apply` that it prints"
+    )
+    if possible > m.n:
+        yield (
+            "TOO_FEW_COPIES",
+            "cluster",
+            f"all metadata {has}, but could have {possible}: {raising}",
+        )
+    of_files = min(MAX_RAISED, m.count_hosts(CHUNK))
+    for volume in seen.volumes:
+        if volume.copies == m.n < of_files and not volume.erasure:
+            own = f"run `dfs volume set --copies {of_files} {volume.name}`"
+            remedy = raising if possible == of_files else own
+            yield "TOO_FEW_COPIES", volume.name, f"{has}, but could have {of_files}: {remedy}"
 
 
 def _mount_conflicts(seen: ClusterObservation) -> Iterator[Finding]:

@@ -24,7 +24,7 @@ from dfs.chunkserver.service import ChunkNode
 from dfs.chunkserver.store.segments import ChunkStoreOptions
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster import map as cluster_map
-from dfs.cluster.changes.edits import NewNode, SetCopies, Undrain, admit_node, apply_edits
+from dfs.cluster.changes.edits import NewNode, Undrain, admit_node, apply_edits
 from dfs.cluster.changes.joint_quorum import TransitionRules
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.cluster.settings import KEY, ClusterSettings
@@ -239,7 +239,7 @@ class GrowthRun(MapsRun):
                 await self.disturb_until(number)
         if not self.automatic:
             edits = [Undrain(member(number).name) for number in joining]
-            await self.propose(lambda m: apply_edits(m, [*edits, SetCopies(3)]))
+            await self.propose(lambda m: apply_edits(m, edits))
             await self.disturb_until(3)
 
     async def join(self, number: int) -> None:

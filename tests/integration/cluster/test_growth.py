@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.clusters.localcluster import LocalCluster, free_ports
+from tests.support.clusters.localcluster import free_ports
 from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.waiting import wait_until
 
@@ -32,16 +32,18 @@ def write(directory, synced, stop):
 
 @pytest.fixture
 def c(tmp_path):
-    cluster = LocalCluster(tmp_path, nodes=1)
+    cluster = Versions(tmp_path, nodes=1)
     yield cluster
     cluster.destroy()
 
 
-@pytest.mark.parametrize("grow", [False, True], ids=["raised", "created to grow"])
-def test_one_node_grows_to_three_copies_and_is_lost(c, tmp_path, grow):
-    options = ["--nodes", 1, "--base-port", free_ports(6), *["--grow"] * grow]
-    made = c.dfs("cluster", "init", "--dir", c.dir, *options)
-    assert ("keeps 1 of 3 copies" in made.stderr) == grow
+@pytest.mark.parametrize("founding", ["default", "0.7", "0.7 --grow"])
+def test_one_node_grows_to_three_copies_and_is_lost(c, tmp_path, founding, request):
+    release, *flags = founding.split()
+    if release == "0.7":
+        c.tree = request.getfixturevalue("released_previous")
+    c.dfs("cluster", "init", "--dir", c.dir, "--nodes", 1, "--base-port", free_ports(6), *flags)
+    c.tree = ROOT
     c.up()
     assert "1 copy" in c.dfs("volume", "create", "idle").stdout
     (tmp_path / "f").write_bytes(content(0))
@@ -50,7 +52,7 @@ def test_one_node_grows_to_three_copies_and_is_lost(c, tmp_path, grow):
     c.dfs("kv", "put", "colour", "blue")
     c.dfs("volume", "create", "busy")
     mount = c.mount("busy", tmp_path / "mnt")
-    assert ("keeps 1 of 3 copies" in c.dfs("health", check=False).stdout) == grow
+    assert ("keeps 1 of 3 copies" in c.dfs("health", check=False).stdout) == bool(flags)
 
     synced, stop = [], threading.Event()
     with ThreadPoolExecutor() as pool:
@@ -62,11 +64,10 @@ def test_one_node_grows_to_three_copies_and_is_lost(c, tmp_path, grow):
 
         try:
             wait_for_writes()
-            assert ("already" if grow else "on 3 hosts") in c.refused("cluster", "copies", 3)
+            assert ("already" if flags else "on 3 hosts") in c.refused("cluster", "copies", 3)
             c.dfs("cluster", "node", "add", "node2", "node3")
-            if not grow:
-                c.dfs("cluster", "copies", 3)
-                assert "raise the replication factor to 3" in c.dfs("cluster", "plan").stdout
+            if not flags:
+                assert "replication factor from 1 to 3" in c.dfs("cluster", "plan").stdout
             c.dfs(
                 "cluster",
                 "apply",
@@ -96,6 +97,7 @@ def test_one_node_grows_to_three_copies_and_is_lost(c, tmp_path, grow):
     assert c.map().node(2).rack == "r"
 
 
+@pytest.mark.slow
 def test_older_programs_and_stopped_daemons_prevent_a_raise(tmp_path, released_with_survive):
     c = Versions(tmp_path, nodes=1)
     try:
@@ -103,10 +105,10 @@ def test_older_programs_and_stopped_daemons_prevent_a_raise(tmp_path, released_w
         c.init().up()
         c.dfs("volume", "create", "v")
         c.tree = ROOT
-        c.dfs("cluster", "node", "add", "node2", "node3")
-        assert "node1 runs a release before 0.3" in c.refused("cluster", "copies", 3)
+        add = ("cluster", "node", "add", "node2", "node3")
+        assert "node1 runs a release before 0.3" in c.refused(*add)
         c.exchange("node1", ROOT)
-        c.dfs("cluster", "copies", 3)
+        c.dfs(*add)
         c.tree = released_with_survive
         mount = c.mount("v", tmp_path / "mnt")
         c.tree = ROOT

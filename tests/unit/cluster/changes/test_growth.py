@@ -5,11 +5,13 @@ from functools import cache
 
 import pytest
 
+from dfs.admin.membership.spec import local_nodes
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.changes.change_plan import plan
 from dfs.cluster.changes.edits import (
     Add,
     NewNode,
+    Replace,
     SetCopies,
     SetDomains,
     apply_edits,
@@ -17,6 +19,7 @@ from dfs.cluster.changes.edits import (
     edit_from_fields,
 )
 from dfs.cluster.changes.joint_quorum import ChunkProgress, bitmap, blockers_of
+from dfs.cluster.founding import first_map
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode, ReplicationParams
 from dfs.errors import ConfigError, InvalidArgument
 from dfs.metadata.maps.steps import check_step
@@ -54,7 +57,7 @@ def test_a_raise_fences_every_partition_and_ends_with_three_voters():
 @pytest.mark.parametrize(
     ("nodes", "edits", "reason"),
     [
-        (1, [SetCopies(1)], "is 1 already"),
+        (3, [SetCopies(3)], "is 3 already"),
         (2, [SetCopies(1)], "cannot be lowered"),
         (2, [*add(3, 4), SetCopies(4)], "above 3"),
         (2, [SetCopies(3)], "on 2 hosts"),
@@ -81,8 +84,71 @@ def test_a_single_copy_of_chunks_is_duplicated_even_while_a_server_is_down(down)
     assert not blockers_of(raising(), CHUNK, filled, away={down})
 
 
-@pytest.mark.parametrize(("grow", "copies"), [(False, 1), (True, 2)])
-def test_only_a_cluster_that_was_created_to_grow_gains_copies_with_a_node(grow, copies):
+def settled(m):
+    return m.advance().advance().finish_chunks()
+
+
+def widths(m):
+    return list(map(m.copies, ROLES))
+
+
+@pytest.mark.parametrize("grow", [False, True])
+def test_a_cluster_gains_a_copy_with_its_second_node(grow):
     found = plan(ClusterMap.decode(cluster(1, grow).encode()), add(2), {})
-    assert list(map(found.map.copies, ROLES)) == [copies, copies]
-    assert any("a write needs both" in warning for warning in found.warnings) == grow
+    assert widths(found.map) == [2, 2]
+    assert any("a write needs both" in warning for warning in found.warnings)
+    assert any("from 1 to 2" in warning for warning in found.warnings) != grow
+
+
+@pytest.mark.parametrize("steps", [[(2, 3)], [(2,), (3,)], [(2, 3, 4, 5)]], ids=str)
+def test_a_cluster_that_grows_to_three_hosts_has_three_copies(steps):
+    m = cluster(1)
+    for numbers in steps:
+        new = apply_edits(m, add(*numbers))
+        check_step(m, new)
+        m = settled(new)
+    assert (m.params, widths(m)) == (ReplicationParams(), [3, 3])
+
+
+def test_a_factor_that_was_kept_with_two_hosts_rises_with_the_third_but_not_later():
+    two = settled(apply_edits(cluster(1), [*add(2), SetCopies(1)]))
+    assert (two.n, apply_edits(two, add(3)).n) == (1, 3)
+    three = settled(apply_edits(two, [SetCopies(1), *add(3)]))
+    assert (three.n, apply_edits(three, add(4)).n) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [
+        [Replace("n1", NewNode(*fields(2)))],
+        [Add(replace(NewNode(*fields(2)), host="h1", zone="z1"))],
+        [Add(replace(NewNode(*fields(2)), metadata_addr=""))],
+        [Add(NewNode(*fields(2), 0.0, 0.0))],
+    ],
+    ids=["replacement", "same host", "one role", "no weight"],
+)
+def test_a_change_that_gives_a_role_no_further_host_keeps_the_factor(edits):
+    assert apply_edits(cluster(1), edits).n == 1
+
+
+def test_a_factor_that_the_founder_chose_stays_until_an_operator_raises_it():
+    first = first_map(bytes(16), cluster(1).nodes, ReplicationParams.for_nodes(1))
+    m = apply_edits(ClusterMap.decode(first.encode()), add(2, 3))
+    check_step(first, m)
+    assert (m.n, settled(m).has_chosen_factor, m.removed) == (1, True, ())
+    assert apply_edits(settled(m), [SetCopies(3)]).n == 3
+
+
+def test_a_third_host_waits_for_the_change_that_adds_the_second():
+    moving = apply_edits(cluster(1), add(2))
+    with pytest.raises(ConfigError, match="raises the replication factor to 3, which must wait"):
+        apply_edits(moving, add(3))
+    assert apply_edits(moving, [SetCopies(2), *add(3)]).n == 2
+
+
+def test_separate_roles_grow_separately_but_the_disks_of_one_node_hold_one_copy():
+    nodes = [replace(x, metadata_addr="") for x in cluster(3).nodes]
+    nodes.append(replace(ClusterNode(4, *fields(4)), chunk_addr=""))
+    m = first_map(bytes(16), nodes)
+    assert (m.n, widths(m)) == (3, [1, 3])
+    assert first_map(bytes(16), local_nodes(1, 1, 7400, disks=3)).n == 1

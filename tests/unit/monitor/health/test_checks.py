@@ -35,6 +35,7 @@ from dfs.volume.retention import EarlyExpiryRecord
 
 MAP = ClusterMap.create(bytes(16), local_nodes(4, 4, 7400))
 OUT = ClusterMap.decode(with_out(MAP.encode(), (4,), (4,)))
+OUTGROWN = ClusterMap.create(bytes(16), MAP.nodes[:1]).successor(MAP.nodes)  # It has one copy.
 NOW, GIB = 1_800_000_000, 1 << 30
 LOST_ANCHOR = EarlyExpiryRecord(1, 3, anchor_time=(NOW - 3 * 86400) * 10**9, anchor=1)
 DOWN, HUNG = Unreachable("refused", REFUSED), DeadlineExceeded("slow")
@@ -172,6 +173,7 @@ CASES = [
     ("", {"c2": {"backlogs": {"catch-up": (5, 5, 1, 6)}}}),
     ("RECOVERING node2", {"c2": {"uptime": 5, "backlogs": {"catch-up": (0, 5, 0, 0)}}}),
     ("REDUNDANCY_REDUCED cluster", {"status": {"copies": 1}}),
+    ("TOO_FEW_COPIES cluster v", {"node_map": OUTGROWN, "volume": {"copies": 1}}),
     ("", coded(2, 1)),
     (
         "DATA_UNAVAILABLE 2+1; NODE_DOWN node3 node4",
@@ -294,6 +296,21 @@ def test_a_cluster_that_grew_on_too_few_hosts_is_not_healthy(hosts, text):
     (check,) = [c for c in evaluate(observe(grown)) if c.code == "REDUNDANCY_REDUCED"]
     for role in ROLES:
         assert f"the 3 {role} replicas are on only {text}" in check.details["cluster"]
+
+
+def test_data_that_could_have_more_copies_is_named_with_its_command():
+    def details(node_map, **volume):
+        checks = evaluate(observe(node_map, volume={"copies": 1} | volume))
+        return next((check.details for check in checks if check.code == "TOO_FEW_COPIES"), {})
+
+    assert all("`dfs cluster copies 3`" in details(OUTGROWN)[name] for name in ("cluster", "v"))
+    assert details(OUTGROWN, copies=3).keys() == {"cluster"}
+    first, *others = MAP.nodes
+    chunkservers = [replace(node, metadata_weight=0.0) for node in others]
+    assert details(ClusterMap.create(bytes(16), [first]).successor([first, *chunkservers])) == {
+        "v": "has 1 copy, but could have 3: run `dfs volume set --copies 3 v`"
+    }
+    assert not details(ClusterMap.create(bytes(16), MAP.nodes, params=OUTGROWN.params))
 
 
 def test_a_user_with_a_grant_sees_its_fenced_mount_even_if_the_path_is_long():
