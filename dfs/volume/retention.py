@@ -24,8 +24,9 @@ MINIMUM: Final = "history_minimum"  # of a volume: a duration, as text
 EXPIRED_EARLY: Final = "history_expired"  # of a volume: its `EarlyExpiryRecord`
 THINNED: Final = "history_thinned"  # of a volume: its `ThinnedPeriod`
 LONGEST_STATES: Final = "history_longest"  # of a volume; see `dfs.metadata.gc.anchors`
+FIRST_STATES: Final = "history_first"  # of a volume; see `dfs.metadata.gc.anchors`
 # The parameters that the collector writes. They describe one history, so no copy gets them.
-COLLECTOR_RECORDS = (EXPIRED_EARLY, THINNED, LONGEST_STATES)
+COLLECTOR_RECORDS = (EXPIRED_EARLY, THINNED, LONGEST_STATES, FIRST_STATES)
 EXPIRY_SHOWN = 24 * 3600 * 10**9  # ns for which health reports an early expiry
 ANCHOR_SHOWN = 4 * EXPIRY_SHOWN  # the same for an anchor, whose loss must outlast a long weekend
 MAX_TOLERATED = 100  # gaps that a `ThinnedPeriod` remembers outside itself; the newest stay

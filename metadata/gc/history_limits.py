@@ -4,8 +4,11 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from functools import partial
 
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import Cluster
+from dfs.client.session.session import open_session
 from dfs.errors import DfsError
+from dfs.metadata.gc.anchors import first_dates, note_first_states
 from dfs.metadata.gc.bookkeeping import Bookkeeper, VolumeTrees
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.disk_survey import ROLES, DiskSurvey
@@ -14,9 +17,10 @@ from dfs.metadata.gc.history_space import FamilySpace, VolumeHistory
 from dfs.metadata.gc.object_ids import CHUNK, NODE
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.report import GcReport
+from dfs.volume.records.session_kinds import WorkerName
 
 ACCOUNTING = "measuring history"  # a value of `GcReport.unfinished`
-TIMEOUT = 30.0  # seconds for tree nodes
+TIMEOUT = 30.0  # seconds for tree nodes, and for a commit
 
 
 class HistoryLimits:
@@ -80,6 +84,17 @@ class HistoryLimits:
         elif volumes:
             self._counted[family] = volumes
 
+    async def _note_first_states(self, families: Sequence[FamilySpace], now: int) -> None:
+        volumes = (volume for family in families for volume in family.volumes)
+        changed = [v for v in volumes if v.first_dates != first_dates(v.info.params, now)]
+        if not changed:
+            return
+        async with open_session(
+            self._cluster, SYSTEM_VOLUME, name=WorkerName.COLLECTOR, deadline=TIMEOUT
+        ) as session:
+            for volume in changed:
+                await note_first_states(session, volume.info, volume.first_dates)
+
     async def enforce(self, now: int, *, garbage_is_left: bool) -> None:
         """Expire history early where that is needed, and complete the report."""
         report = self._report
@@ -97,6 +112,10 @@ class HistoryLimits:
                 )
         except DfsError as e:
             report.held_up.append(f"history cannot expire early: {e}")
+        try:
+            await self._note_first_states(families, now)
+        except DfsError as e:  # The next cycle finds them again.
+            report.held_up.append(f"the first states of new volumes are not stored: {e}")
         step.warn_of_anchors()
         histories = [volume for family in families for volume in family.volumes]
         histories += [

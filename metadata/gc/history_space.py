@@ -15,7 +15,7 @@ from typing import NamedTuple
 from dfs.client.registry import VolumeInfo
 from dfs.client.states import State
 from dfs.errors import InvalidArgument
-from dfs.metadata.gc.anchors import PERIOD, anchor_indexes
+from dfs.metadata.gc.anchors import PERIOD, SizedState, anchor_indexes, follow_filling
 from dfs.metadata.gc.bookkeeping import VolumeTrees
 from dfs.metadata.gc.ledger import RETURNED, FamilyLedger, Holding
 from dfs.metadata.gc.object_ids import CHUNK, NODE
@@ -55,6 +55,7 @@ class VolumeHistory:
     points: dict[int, State] = field(default_factory=dict)  # by bit, oldest first
     holders: Holders = 0  # all of `points`
     expirable: Holders = 0  # those outside its minimum
+    first_dates: list[int] = field(default_factory=list)  # of its first states
     anchors: list[int] = field(default_factory=list)  # the most useful first
     anchor_bytes: int = 0  # plain bytes that they hold outside the minimum
     held: Counter[int] = field(default_factory=Counter)  # plain bytes by kind
@@ -114,6 +115,10 @@ class FamilySpace:
         self._openings = [account.opened for account in by_age]
         newest_first = (self._steps_of[account.number] for account in reversed(by_age))
         self._opened_since = [*accumulate(newest_first, or_, initial=0)][::-1]
+        holdings = [*ledger.holdings()]
+        dropped_by = defaultdict[int, list[Holding]](list)  # by account
+        for holding in holdings:
+            dropped_by[holding.died_in].append(holding)
         self._owners: dict[int, VolumeHistory] = {}  # by bit
         self.volumes: list[VolumeHistory] = []
         self._listed = 0  # the restore points that differ from the current state
@@ -136,10 +141,17 @@ class FamilySpace:
                     volume.expirable |= 1 << found
             bits = [*volume.points]
             dates = [state.time for state in volume.points.values()]
-            volume.anchors = [bits[i] for i in anchor_indexes(dates, trees.info.params, now)]
+            sized = [
+                SizedState(date=state.time, position=steps[bit].position, size=steps[bit].size)
+                for bit, state in volume.points.items()
+            ]
+            params = trees.info.params
+            first = follow_filling(sized, dropped_by[account.number], params, now)
+            volume.first_dates = first
+            volume.anchors = [bits[i] for i in anchor_indexes(dates, params, first, now)]
             self.volumes.append(volume)
         self._protected = sum(volume.holders - volume.expirable for volume in self.volumes)
-        self._charge(ledger.holdings())
+        self._charge(holdings)
 
     def _holders(self, holding: Holding) -> Holders:
         """Return the restore points that must expire next for a holding to be freed.

@@ -50,6 +50,7 @@ class VolumeParams(_OtherKeys, total=False):
     history_expired: object  # `dfs.volume.retention`
     history_thinned: object
     history_longest: object
+    history_first: object
     receiving: bytes  # `dfs.client.backup`
     received: Mapping[str, Any]
     pending: str
