@@ -407,10 +407,10 @@ _TYPES = (
     CheckType(
         "TOO_FEW_COPIES",
         WARNING,
-        "Data has fewer copies than the cluster's hosts allow",
+        "Data has fewer copies than the cluster could keep",
         "The cluster has gained hosts without raising its replication factor, as releases before"
-        " 0.8 did, or only its chunkservers have. One failed host makes the named data unavailable,"
-        " and can lose it.",
+        " 0.8 did, or it has gained only chunkservers or disks. One failed host or disk makes the"
+        " named data unavailable, and can lose it.",
         "Run the commands in the details, which also copy the existing data. Mute the check if you"
         " want that few copies.",
         "operations.md#growing-to-three-copies",

@@ -67,7 +67,9 @@ def _few_copies(seen: ClusterObservation) -> Iterator[Finding]:
             "cluster",
             f"all metadata {has}, but could have {possible}: {raising}",
         )
-    of_files = min(MAX_RAISED, m.count_hosts(CHUNK))
+    hosts = m.count_hosts(CHUNK)
+    # On a single host, further copies at least protect against a failed disk.
+    of_files = min(MAX_RAISED, hosts if hosts > 1 else len(m.chunkservers()))
     for volume in seen.volumes:
         if volume.copies == m.n < of_files and not volume.erasure:
             own = f"run `dfs volume set --copies {of_files} {volume.name}`"

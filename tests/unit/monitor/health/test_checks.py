@@ -310,6 +310,9 @@ def test_data_that_could_have_more_copies_is_named_with_its_command():
     assert details(ClusterMap.create(bytes(16), [first]).successor([first, *chunkservers])) == {
         "v": "has 1 copy, but could have 3: run `dfs volume set --copies 3 v`"
     }
+    disks = [replace(node, host=first.host, zone=first.zone) for node in chunkservers]
+    one_host = ClusterMap.create(bytes(16), [first]).successor([first, *disks])
+    assert "`dfs volume set --copies 3 v`" in details(one_host)["v"]
     assert not details(ClusterMap.create(bytes(16), MAP.nodes, params=OUTGROWN.params))
 
 
