@@ -1,16 +1,12 @@
 """Programs on several mounts meet only the failures of a local disk, with any mechanisms."""
 
 import functools
-from contextlib import nullcontext
 from unittest import mock
 
 import pytest
 import trio
 
-from dfs.base.ids import ROOT_INO
-from dfs.client.data.filelocks import LockSpec
 from dfs.client.session.view.omissions import Omissions
-from dfs.errors import FsError
 from dfs.testing.client import scenario_mounts
 from dfs.testing.client.mounts.mechanisms import Mechanism
 from dfs.testing.client.mounts.mutants import broken
@@ -20,7 +16,7 @@ from tests.sim.fanout_steps import give_back
 from tests.sim.lease_stories import lease, lingering, mkdir, stall, two_directories
 from tests.sim.surviving_mounts import surviving
 from tests.support.plugins.pinned import expect_case, violates
-from tests.unit.client.support import filesystem, new_leader, read_file, write_file
+from tests.unit.client.support import read_file, write_file
 
 FAULTS = (
     "a call fails",
@@ -91,23 +87,3 @@ def test_an_append_that_is_recorded_too_early_is_lost_with_its_process():
 @pytest.mark.full
 def test_an_append_that_waits_for_omitted_changes_is_kept():
     run_seeded(append_waits_for_omitted_changes_and_dies, seed=1)
-
-
-@pytest.mark.parametrize("mutant", [None, pytest.param("silent_unlock", marks=pytest.mark.mutant)])
-async def test_an_owner_learns_that_the_failed_unlock_of_another_has_discarded_its_writes(mutant):
-    leader = new_leader()
-    async with filesystem(leader, coherent_writes=True) as fs:
-        attr, first = await fs.create(ROOT_INO, b"locked", 0o644)
-        second = await fs.open(attr.ino, writable=True)
-        locks = {first: LockSpec(1, flock=True), second: LockSpec(2, flock=True)}
-        for handle, lock in locks.items():
-            await fs.lock(handle, lock, shared=True)
-        with mock.patch.object(fs.session, "may_buffer", return_value=True):
-            await fs.write(second, 0, b"x" * 100_000)
-        leader.chunks.full = True
-        with broken(mutant), pytest.raises(FsError):
-            await fs.unlock(first, locks[first])
-        leader.chunks.full = False
-        with nullcontext() if mutant else pytest.raises(FsError, match="were lost"):
-            await fs.unlock(second, locks[second])
-        assert await read_file(fs, attr.ino) == b""

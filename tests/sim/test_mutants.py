@@ -387,7 +387,7 @@ DIRECTED = {
     "home": set(leader_stories.HOME),  # test_rare_mutants.py
     "keyspaces": set(keyspace_stories.STORIES),  # test_rare_mutants.py
     "kv": set(SCHEDULES),  # test_kv_directed.py
-    "mounts": {"early_record", "silent_unlock"},  # test_mounts.py
+    "mounts": {"early_record"},  # test_mounts.py
     "spool": set(oplock_stories.STORIES),  # test_oplock_hazards.py
     "subtrees": set(STORIES),  # test_lease_hazards.py
     "sweep": {"unaware", "given_up"},  # unit/metadata/gc: test_missed_rounds.py, test_midround.py

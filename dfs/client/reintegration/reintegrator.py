@@ -10,6 +10,7 @@ from dfs.base.formatting import printable
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.files import Files
 from dfs.client.data.inode_paths import InodePaths
+from dfs.client.data.openfile import BufferCover
 from dfs.client.data.writing.write_errors import LossAudience
 from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.posix.namespace import Namespace
@@ -239,8 +240,9 @@ class Reintegration:
             if file is None or file.orphan:
                 continue  # No other client sees its writes.
             # After a failure, the commit checks for itself, but saves no copy. A write whose veto
-            # has failed needs that copy.
-            if file.failures.fate is not WriteFate.COMMIT and not self._stranded.was_due:
+            # has failed needs that copy, and so does one that a mount has accepted.
+            needs_copy = self._stranded.was_due or file.cover is BufferCover.RIGHT
+            if file.failures.fate is not WriteFate.COMMIT and not needs_copy:
                 continue
             if self._files.commits.has_landed(file, self._last_commit):
                 continue

@@ -20,7 +20,8 @@ class WriteFate(Enum):
     # A call has reported that their commit failed, or an unlock has gone ahead of them. They are
     # committed only if no other client has changed the file since the first attempt.
     GUARDED = auto()
-    # As GUARDED, and the failure of every one was reported. They end with the last writer.
+    # As GUARDED, and the failure of every one was reported. They end with the last writer. The
+    # writes of a mount never get here.
     FAILED = auto()
 
 

@@ -103,7 +103,7 @@ class WriteRights:
             if is_alone and is_unchanged and file.failures.in_doubt is None:
                 self._dirty.drop(file)
             elif file.buffer:
-                file.failures.sync_failed(may_give_up=e.errno == errno.EIO)
+                file.failures.sync_failed(may_give_up=False)
                 self._dirty.guard(file)
             raise
         finally:

@@ -444,10 +444,10 @@ class WriteBack:
             # Any `close` can fail that way, also a child's. The loss of the right guards the bytes.
             file.failures.no_space_reported()
             return
-        # Writes are not given up for lack of space. An exclusive session has no other writer to
-        # harm, and its kernel would go on showing the data.
-        may_give_up = error.errno == errno.EIO and not self._session.exclusive
-        file.failures.sync_failed(may_give_up=may_give_up)
+        # A mount gives up no writes, because `exit` and shells ignore the result of `close`. Nor
+        # does any client for lack of space, or if it is exclusive and has no other writer to harm.
+        keeps_writes = self.rights.are_required or self._session.exclusive
+        file.failures.sync_failed(may_give_up=error.errno == errno.EIO and not keeps_writes)
         self._dirty.guard(file)
 
     async def try_commit(

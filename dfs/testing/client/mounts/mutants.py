@@ -17,7 +17,6 @@ from dfs.client.data.truncation import Truncator
 from dfs.client.data.writing.change_queue import ChangeQueues
 from dfs.client.data.writing.commits import FileCommitter
 from dfs.client.data.writing.earlier_writes import EarlierWrites
-from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.data.writing.write_failures import WriteFailures
 from dfs.client.reintegration.reintegrator import Reintegration
 from dfs.client.session.locking.lock_client import LockClient
@@ -37,12 +36,10 @@ MUTANTS = {
     "own_commit": "a commit runs in its caller's task, and is repeated after a cancellation",
     "early_record": "the handoff log has an append as placed before its operation can fail",
     "hasty_snapshot": "a snapshot does not wait for the holders of leases and oplocks",
-    "silent_unlock": "a failed unlock silently discards the writes of other lock owners",
 }
 
 _run_in_queue = ChangeQueues.run
 _read = FileReader.read
-_discard_writes = WriteErrors.discard_writes
 _make_operation = FileCommitter._make_operation
 
 
@@ -90,13 +87,6 @@ async def _truncate_then_cut(truncator: Truncator, file: OpenFile, size: int, *_
     truncator._finish(file, size, now)
 
 
-def _discard_silently(errors: WriteErrors, file: OpenFile, why: str, *rest: int) -> None:
-    if why.startswith("an unlock"):
-        errors._dirty.drop(file)
-    else:
-        _discard_writes(errors, file, why, *rest)
-
-
 def _record_early(commits: FileCommitter, file: OpenFile, *rest: Any, **options: Any) -> Any:
     op = _make_operation(commits, file, *rest, **options)
 
@@ -128,7 +118,6 @@ _PATCHES: dict[str, list[tuple[object, str, Callable[..., Any]]]] = {
     "own_commit": [(ChangeQueues, "run", _in_callers_task(truncations=False))],
     "early_record": [(FileCommitter, "_make_operation", _record_early)],
     "hasty_snapshot": [(service, "_flush_for_snapshot", _agree)],
-    "silent_unlock": [(WriteErrors, "discard_writes", _discard_silently)],
 }
 
 
