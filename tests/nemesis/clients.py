@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import os
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from dfs.system.progress import with_descendants
 from tests.nemesis.history import Kind, Ledger
 from tests.nemesis.nodes import SupervisedCluster
 from tests.nemesis.plan import Plan
@@ -29,15 +31,15 @@ class ClientRole(NamedTuple):
 
 
 SHARING = ("bank:shared", "bank:private", "spool:work", "repository:push")
-LONER = ClientRole("apart", ("--hard",), ("service:serve",))
+LONER = ClientRole("apart", (), ("service:serve",))
 DATABASE = ClientRole(
     "db",
-    ("--exclusive", "--survive", "--hard", *pages.MOUNT_OPTIONS),
+    ("--exclusive", *pages.MOUNT_OPTIONS),
     ("postgres:insert", "pages:read"),
 )
 CLIENTS = {
-    "c1": ClientRole("shared", ("--survive",), SHARING, ("keys:use", "objects:replicated")),
-    "c2": ClientRole("shared", ("--survive", "--hard"), SHARING, ("keys:use", "objects:coded")),
+    "c1": ClientRole("shared", (), SHARING, ("keys:use", "objects:replicated")),
+    "c2": ClientRole("shared", (), SHARING, ("keys:use", "objects:coded")),
     "c3": ClientRole("shared", (), SHARING, ("keys:use",)),
     "a1": LONER,
     "a2": LONER,
@@ -55,6 +57,13 @@ MODELLED = {
 }
 STANDBY = "d2"
 FENCED = "client is fenced"  # in the log of a mount; a call to a hard mount could block instead
+
+
+def _resident_pages(pid: int) -> int:
+    try:
+        return int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    except OSError:  # The process has ended.
+        return 0
 
 
 class ClientMachine:
@@ -123,6 +132,13 @@ class ClientMachine:
             self._machine.send_signal(signal.SIGSTOP)
             yield
             self._machine.send_signal(signal.SIGCONT)
+
+    def kill_largest_process(self) -> None:
+        """Kill one process of the mount, which is chosen as by the OOM killer."""
+        with self._lock, contextlib.suppress(ProcessLookupError):
+            if self._has_served and self._is_running("mount"):
+                family = with_descendants([self._processes["mount"].pid])
+                os.kill(max(family, key=_resident_pages), signal.SIGKILL)
 
     def cut_off(self) -> Fault:
         return self._cluster.isolate([self.name])

@@ -37,11 +37,11 @@ class ModelledClient(ClientMachine):
             )
 
     @contextlib.contextmanager
-    def killed(self) -> Iterator[None]:
-        """Kill the mount in the middle of the programs' calls. It starts again after the block."""
+    def without_power(self) -> Iterator[None]:
+        """End all processes in the middle of the programs' calls, and mount after the block."""
         with self._lock:
             self._forget_processes()
-            self._gate.announce(MountState.KILLED)
+            self._gate.announce(MountState.POWERED_OFF)
             self._machine.send_signal(signal.SIGKILL)
             with self._checking():
                 self._gate.wait_until_left()

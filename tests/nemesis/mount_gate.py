@@ -18,7 +18,7 @@ LEAVING_TIMEOUT = 60  # seconds
 
 class MountState(Enum):
     UP = b"u"
-    KILLED = b"k"  # or about to be
+    POWERED_OFF = b"k"  # or about to be
     UNMOUNTING = b"m"
     ENDING = b"e"  # for the last time
 

@@ -4,6 +4,10 @@
     python -m tests.nemesis.run --seed 1 --release 7cfa7bd     # release 0.5, which must fail
     python -m tests.nemesis.run --block ext4                   # PostgreSQL on a block volume
     python -m tests.nemesis.run --clients m1 m2 m3 m4          # kill mounts below modelled files
+    python -m tests.nemesis.run --clients m3 --once --faults kill_mount outage --release fe8673c
+
+The last command tests release 0.7, which must fail with each of the two faults. All mounts use the
+defaults for outages and for the death of their process.
 
 A run checks that:
 
@@ -18,8 +22,9 @@ A run checks that:
 - the file system of a block volume is clean, also in the snapshots that were taken during the faults.
 
 The clients m1 to m4 run without the others, under the faults of `faults/of_processes.py`. Their
-programs outlive the mount, and compare every read and what each crash has left with a model. m1 and
-m2 (`--durable-close`) share a volume, m3 has one to itself, and m4 mounts with `--exclusive`.
+programs outlive the mount, and compare every read with a model. It requires every accepted write,
+unless the mount's machine has lost its power. m1 and m2 (`--durable-close`) share a volume, m3 has
+one to itself, and m4 mounts with `--exclusive`.
 
 A seed fixes the order, the victims and the lengths of each lane's faults, but not their timing
 against the programs. The command needs root, git, xfsprogs and PostgreSQL 15.

@@ -62,7 +62,7 @@ def damage(place):
 @pytest.mark.parametrize("program", [tree.first, exchange.first, journal.append])
 @pytest.mark.parametrize(
     ("state", "check"),
-    [(MountState.KILLED, "differs_after_crash"), (MountState.UNMOUNTING, "differs_now")],
+    [(MountState.POWERED_OFF, "differs_after_crash"), (MountState.UNMOUNTING, "differs_now")],
 )
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_a_program_checks_its_files_on_the_next_mount(
@@ -91,7 +91,7 @@ def test_a_crash_may_lose_only_an_unsynced_version(place, is_synced):
     program = exchange.Exchanger(place, 0)
     program.random = SimpleNamespace(randrange=lambda _: 0, random=lambda: not is_synced)
     program.do_publish()
-    MountGate(place.home).announce(MountState.KILLED)
+    MountGate(place.home).announce(MountState.POWERED_OFF)
     program.forget_handles()
     (place.mount / "shared/s0").unlink()
     with pytest.raises(AssertionError, match="was published") if is_synced else nullcontext():

@@ -15,7 +15,10 @@ pytestmark = [pytest.mark.full, pytest.mark.mount, pytest.mark.needs("git", "pos
 
 SHORT = Plan(
     seed=1,
-    faults=("cut_database", "cut_mount", "kill_chunkservers", "isolate_leader", "miss_undrain"),
+    faults=(
+        *("cut_database", "cut_mount", "kill_mount_processes"),
+        *("kill_chunkservers", "isolate_leader", "miss_undrain"),
+    ),
     clients=("c1", "a1", "d1"),
     nodes=4,  # One is away at a time, because readers need a quorum to end the absent sessions.
     lengths=(20,),  # A session ends after 15 s.
@@ -36,6 +39,7 @@ MODELLED = Plan(
     minutes=2,
     nodes=3,
 )
+ACCEPTED = Plan(seed=1, faults=("kill_mount", "kill_mount", "outage"), clients=("m3",), nodes=3)
 
 
 @pytest.mark.parametrize(
@@ -43,6 +47,7 @@ MODELLED = Plan(
     [
         SHORT,
         ON_EXT4,
+        pytest.param(ACCEPTED, id="accepted"),
         pytest.param(ON_XFS, marks=pytest.mark.slow),
         pytest.param(MODELLED, marks=pytest.mark.slow, id="modelled"),
     ],

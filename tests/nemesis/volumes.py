@@ -17,6 +17,7 @@ from tests.nemesis.programs import (
     spool,
 )
 from tests.nemesis.programs.workplace import sync_directory
+from tests.support.release_trees import is_release
 
 MODELLED_VOLUMES = ("pair", "single", "exclusive")
 SETTINGS = {
@@ -59,7 +60,9 @@ def audit(
     for snapshot, taken in snapshots.items():
         views[snapshot] = Ledger(ledger.directory, ledger.machine, as_of=taken)
     if name in PROGRAMS:
-        root = cluster.mount(name, cluster.rig.base / name / "mount", "--hard", "--snapshots")
+        # COMPAT(0.7): its mounts are soft by default, and always have `.snapshots`.
+        option = "--hard" if is_release(cluster.tree) else "--snapshots"
+        root = cluster.mount(name, cluster.rig.base / name / "mount", option)
         for snapshot, view in views.items():
             for program in PROGRAMS[name]:
                 program.audit(view, root / ".snapshots" / snapshot if snapshot else root)

@@ -1,4 +1,6 @@
-"""A model of the allowed states of one program's files, both now and after its mount has died.
+"""A model of the allowed states of one program's files, both now and after a *crash*.
+
+Only a power cut of the mount's machine counts as a crash. No other fault may lose any operation.
 
 Only the program changes its directory, one operation at a time. It announces each operation (`make`,
 `write`, ...), performs it, and acknowledges it (`ack`). The model keeps

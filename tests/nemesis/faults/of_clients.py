@@ -21,7 +21,7 @@ TAKEOVER = 90  # seconds for which the old database machine stays away if the ne
 
 class ClientFaults(Lane):
     FAULTS = (
-        *("pause_mount", "cut_mount", "cut_mount", "power_cut_of_mount"),
+        *("pause_mount", "cut_mount", "cut_mount", "power_cut_of_mount", "kill_mount_processes"),
         *("cut_database", "failover", "failover"),
     )
 
@@ -36,6 +36,11 @@ class ClientFaults(Lane):
 
     def power_cut_of_mount(self, random: Random) -> None:
         self._disturb(random, ClientMachine.without_power, "shared")
+
+    def kill_mount_processes(self, random: Random) -> None:
+        for victim in self._one_client_of_each(random, "shared", "apart", "db"):
+            log.info("  of %s", victim)
+            victim.kill_largest_process()
 
     def cut_database(self, random: Random) -> None:
         self._disturb(random, ClientMachine.cut_off, "db")

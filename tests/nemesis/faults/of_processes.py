@@ -1,7 +1,7 @@
-"""Frequent, short kills and pauses of single processes, for the modelled clients.
+"""Frequent kills and pauses of single processes, and outages, for the modelled clients.
 
-At most one node is away, and no mount pauses for long enough to lose its session. No call may
-therefore fail, unless its own mount was killed.
+At most one node is away, and only a mount without a rival is away for long enough to lose its
+session. No call may therefore fail, unless the machine of its mount has lost its power.
 """
 
 import contextlib
@@ -11,13 +11,15 @@ from collections.abc import Iterator, Sequence
 from random import Random
 
 from tests.nemesis.faults.lane import Lane
+from tests.nemesis.programs.modelled import PAIR
 from tests.support.clusters.localcluster import ROLES
 
 ROLE_SETS = (("metadata",), ("chunkserver",), ROLES)
+OUTAGE = 50  # seconds; longer than a lease and the timeout of a soft mount together
 
 
 class MountFaults(Lane):
-    FAULTS = (*["kill_mount"] * 5, *["remount"] * 3, *["stop_mount"] * 2)
+    FAULTS = (*["kill_mount", "power_off_mount", "remount"] * 3, *["stop_mount"] * 2, "outage")
     PAUSE = (2, 8)
 
     def _turn(self) -> contextlib.AbstractContextManager:
@@ -25,7 +27,19 @@ class MountFaults(Lane):
 
     def kill_mount(self, random: Random) -> None:
         client = random.choice(self._clients)
-        with client.killed():
+        client.kill_largest_process()
+        self._timeline.hold(random, client, (1,))
+
+    def outage(self, random: Random) -> None:
+        alone = [client for client in self._clients if client.name not in PAIR]
+        with contextlib.ExitStack() as faults:
+            for client in alone:
+                faults.enter_context(client.cut_off())
+            self._timeline.hold(random, alone, (OUTAGE,) if alone else (0,))
+
+    def power_off_mount(self, random: Random) -> None:
+        client = random.choice(self._clients)
+        with client.without_power():
             self._timeline.hold(random, client, (0, 0, 1, 3))
         client.wait_for_mount()
 
@@ -67,7 +81,7 @@ class DaemonFaults(Lane):
         mounts = MountFaults(self._cluster, self._clients, self._timeline, self._ledger)
         with self._timeline.clients_turn, self._stopped(node, ["metadata"]):
             time.sleep(random.uniform(0.1, 1.5))
-            mounts.kill_mount(random)
+            random.choice((mounts.kill_mount, mounts.power_off_mount))(random)
             self._timeline.hold(random, node, [random.uniform(0, 3)])
 
     @contextlib.contextmanager

@@ -37,7 +37,7 @@ class Exchanger(TreeEditor):
 
     def forget_handles(self):
         super().forget_handles()
-        if self.is_killed():
+        if self.has_lost_power():
             for slot in (self._first_slot, self._first_slot + 1):
                 self._published[slot] = self._durable[slot]
                 self._kills[slot] += 1

@@ -34,7 +34,7 @@ class JournalWriter(ModelledProgram):
             self.handles[name] = self.open(name, os.O_RDWR | os.O_CREAT)
         written = self.call("pwrite", os.pwrite, self.handles[name], record, size)
         if written < len(record):
-            self.stop_if_killed()  # between two pages
+            self.stop_if_powered_off()  # between two pages
             raise AssertionError(f"a write of {len(record)} bytes wrote {written}")
         self.call("fdatasync", os.fdatasync, self.handles[name])
         self.model.ack(name)

@@ -1,8 +1,9 @@
 """The life of a program that compares its files with a model, across the ends of its mount.
 
 It runs one operation at a time in its own directory, and first announces each to its model
-(`checks/file_model.py`). An error is a violation unless the test has killed the mount. On each new
-mount, the program checks all its files.
+(`checks/file_model.py`). Unless the mount's machine has lost its power, an error is a violation, and
+every accepted write is required, whether it was synced or not. On each new mount, the program checks
+all its files.
 """
 
 import contextlib
@@ -18,7 +19,7 @@ from tests.nemesis.history import Kind, Ledger, read_history
 from tests.nemesis.mount_gate import MountGate, MountState
 from tests.nemesis.programs.workplace import Rounds, Workplace
 
-DEATH = {errno.ENOTCONN, errno.ECONNABORTED, errno.EIO, errno.EINTR}  # errors of a killed mount
+DEATH = {errno.ENOTCONN, errno.ECONNABORTED, errno.EIO, errno.EINTR}  # of a mount without power
 PAIR = ("m1", "m2")  # the machines that share a volume
 DURABLE_CLOSE, EXCLUSIVE = "m2", "m4"  # the machines with these mount flags
 ROUND = 1  # seconds
@@ -65,7 +66,7 @@ class ModelledProgram:
             if time.monotonic() > began + ROUND:
                 yield 0
                 began = time.monotonic()
-        self.stop_if_killed()
+        self.stop_if_powered_off()
         self.close_handles()
         if self._gate.state() is MountState.ENDING:
             found = read_tree(self.root)
@@ -74,7 +75,7 @@ class ModelledProgram:
                     self._report(f"at the end: {wrong}")
 
     def _judge(self, error: Exception) -> None:
-        if isinstance(error, OSError) and error.errno in DEATH and self.is_killed():
+        if isinstance(error, OSError) and error.errno in DEATH and self.has_lost_power():
             # After a violation, the model stays unknown.
             self._differs = self._differs and self.model.differs_after_crash
         else:
@@ -86,12 +87,12 @@ class ModelledProgram:
         text = f"{problem}\n    last operations: {' '.join(self._last)}"
         self.place.ledger.note(self.root.name, Kind.VIOLATION, text)
 
-    def is_killed(self) -> bool:
-        return self._gate.state() is MountState.KILLED
+    def has_lost_power(self) -> bool:
+        return self._gate.state() is MountState.POWERED_OFF
 
-    def stop_if_killed(self) -> None:
-        if self.is_killed():
-            raise OSError(errno.ENOTCONN, "the test has killed the mount")
+    def stop_if_powered_off(self) -> None:
+        if self.has_lost_power():
+            raise OSError(errno.ENOTCONN, "the mount's machine has lost its power")
 
     def call(self, what: str, function, *arguments):
         """Make a system call, and record it if it is slow."""

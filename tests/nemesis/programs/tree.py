@@ -61,7 +61,7 @@ class TreeEditor(ModelledProgram):
         while view:
             self.model.write(number, at, bytes(view))
             n = self.call(f"pwrite {len(view)}", os.pwrite, fd, view, at)
-            if n != len(view) and not self.is_killed():
+            if n != len(view) and not self.has_lost_power():
                 raise AssertionError(f"a write of {len(view)} bytes wrote {n}")
             at, view = at + n, view[n:]
 
@@ -241,7 +241,7 @@ class TreeEditor(ModelledProgram):
             self.call("unlink", os.unlink, self.root / path)
             self.model.ack()
             found = self.call("pread", os.pread, fd, len(content) + 1, 0)
-            self.stop_if_killed()
+            self.stop_if_powered_off()
             assert found == content, f"unlinked, still open: {difference(found, content)}"
         finally:
             with contextlib.suppress(OSError):
