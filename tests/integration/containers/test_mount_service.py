@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from dfs.admin.mounting.unmount import is_hard
 from dfs.errors import (
     AlreadyExists,
     ConfigError,
@@ -108,6 +109,17 @@ def test_neither_restart_nor_kill_of_the_service_touches_a_mount(service, mount)
     assert service.holder(wanted.target) == holder
     assert servers_of(holder) == server
     wait_until(lambda: service.ask("mounts")[0].healthy, 20, service.log)
+
+
+@pytest.mark.full
+def test_a_mount_of_the_service_can_be_soft_and_have_no_supervisor(service, mount):
+    wanted = mount(options=("soft", "no-survive"))
+    holder = service.holder(wanted.target)
+    assert (servers_of(holder), is_hard(holder)) == ([], False)
+    Path(wanted.target, "file").write_text("kept")
+    service.ask("detach", wanted.target)
+    service.ask("attach", wanted)
+    assert Path(wanted.target, "file").read_text() == "kept"
 
 
 def container(base, *binds):
