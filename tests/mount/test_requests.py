@@ -67,7 +67,7 @@ def look(path):
 def test_a_sole_mount_caches_lookups_until_another_mount_makes_a_change(sides):
     """Nothing that the kernel relies on outlasts the first change by another mount."""
     port = free_ports(1)
-    options = f"--metrics={port}", "--transport=kernel"
+    options = f"--metrics={port}", "--transport=kernel", "--no-survive"  # for long validity
     mnt = sides.mount("alone", *options)
     below = mnt / "d" / "below"
     below.mkdir(parents=True)
@@ -135,7 +135,7 @@ def test_a_new_writer_beside_an_idle_reader_keeps_its_cached_names_when_it_renam
     for n in range(100):
         (first / f"f{n}").touch()
     sides.umount("renamed")
-    options = f"--metrics={port}", "--transport=kernel"
+    options = f"--metrics={port}", "--transport=kernel", "--no-survive"  # for long validity
     # The leader refuses the write lease while it or the reader is new. A mount that was refused
     # keeps a read lease until it writes, so only another mount can try again.
     for _ in range(3):

@@ -129,7 +129,8 @@ def test_the_kernel_caches_nothing_stale_after_a_recall(volume, lease):
         (other / name).mkdir()
     for name in NAMES[:5]:
         (other / "leased" / name).write_bytes(b"o" * PAGES)
-    holder = volume.mount(*["--read-only"] * lease.endswith("read-only mount"))
+    # Only a mount without a supervisor lets the kernel cache names for as long as the lease lasts.
+    holder = volume.mount("--no-survive", *["--read-only"] * lease.endswith("read-only mount"))
     here, there = holder / "leased", other / "leased"
     if lease == "write":
         acquire_write_leases((holder, "leased"), (other, "elsewhere"))
