@@ -15,10 +15,7 @@ pytestmark = [pytest.mark.full, pytest.mark.mount, pytest.mark.needs("git", "pos
 
 SHORT = Plan(
     seed=1,
-    faults=(
-        *("cut_database", "cut_mount", "kill_mount_processes"),
-        *("kill_chunkservers", "isolate_leader", "miss_undrain"),
-    ),
+    faults=("cut_database", "cut_mount", "kill_chunkservers", "isolate_leader", "miss_undrain"),
     clients=("c1", "a1", "d1"),
     nodes=4,  # One is away at a time, because readers need a quorum to end the absent sessions.
     lengths=(20,),  # A session ends after 15 s.

@@ -98,7 +98,7 @@ class WriteRights:
         try:
             if not self._commits.commit_nowait(file):
                 await self._flush(file)
-        except FsError as e:
+        except FsError:
             is_unchanged = file.buffer is buffer and file.written == written
             if is_alone and is_unchanged and file.failures.in_doubt is None:
                 self._dirty.drop(file)
