@@ -22,6 +22,8 @@ import posixpath
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import BinaryIO, NamedTuple
 
+import trio
+
 from dfs.base.buffers import byte_view
 from dfs.base.codec import Buffer
 from dfs.client.chunks.client import ChunkClient
@@ -313,7 +315,8 @@ class Volume:
                 attr = await resolve(self.fs, os.fsencode(path))
                 handle = await self.fs.open(attr.ino, writable="+" in kind)
             else:
-                attr, handle = await self._create(os.fsencode(path), kind)
+                create = self._create_exclusively if "x" in kind else self._create
+                attr, handle = await create(os.fsencode(path), kind)
             file = File(
                 self.fs,
                 handle,
@@ -326,6 +329,19 @@ class Volume:
             if kind == "a":  # COMPAT(0.3): "a+" starts to read at the beginning, as documented.
                 file.seek_nowait(attr.size)
             return file
+
+    async def _create_exclusively(self, path: bytes, kind: str) -> tuple[Attr, int]:
+        """`_create`, and wait until no other client can create the same file."""
+        names = self.fs.session.exclusive_names
+        await names.prepare()
+        attr, handle = await self._create(path, kind)
+        try:
+            await names.confirm()
+        except BaseException:
+            with trio.CancelScope(shield=True):
+                await self.fs.release(handle)
+            raise
+        return attr, handle
 
     async def _create(self, path: bytes, kind: str) -> tuple[Attr, int]:
         """Open or create a file, also at the end of a symbolic link that may be dangling."""
@@ -461,6 +477,7 @@ class Volume:
     async def mkdir(self, path: Path, *, parents: bool = False) -> None:
         """Create a directory. `parents=True` works like `mkdir -p`."""
         with os_errors(path):
+            await self.fs.session.exclusive_names.prepare()
             async with self._committed():
                 if parents:
                     await make_directories(self.fs, os.fsencode(path), caller=self._caller)
@@ -496,6 +513,7 @@ class Volume:
         """Create a symbolic link at `path` that points to `target`."""
         with os_errors(path):
             parent, name = await resolve_parent(self.fs, os.fsencode(path))
+            await self.fs.session.exclusive_names.prepare()
             async with self._committed():
                 await self.fs.symlink(parent, name, os.fsencode(target), self._caller)
 
@@ -510,6 +528,7 @@ class Volume:
         with os_errors(path, target):
             attr = await self._resolve(target, follow=False)
             parent, name = await resolve_parent(self.fs, os.fsencode(path))
+            await self.fs.session.exclusive_names.prepare()
             async with self._committed():
                 await self.fs.link(attr.ino, parent, name)
 

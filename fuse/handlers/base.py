@@ -100,6 +100,7 @@ class HandlerBase(binding.Operations):
         self.trusted_pages = cache.trusted
         self._new_attributes = forms.attributes
         self._atimes = atimes
+        self._exclusive_names = fs.session.exclusive_names
         self._on_target = on_target
         self._inside = cache.replaced.inside
         self._sizes = cache.sizes  # true while a retry is expected; `in` tests for a stale size
@@ -246,6 +247,16 @@ class HandlerBase(binding.Operations):
         if self._reader_guard and self._reader_guard.watches(name):
             entry.entry_timeout = 0.0
         return entry
+
+    async def _confirm_name(self, parent: int, name: bytes, ino: int) -> None:
+        """`ExclusiveNames.confirm`. A failure leaves the name, which the kernel takes as absent."""
+        try:
+            await self._exclusive_names.confirm()
+        except BaseException:
+            self.cache.invalidator.queue_entry(parent, name)
+            for changed in (parent, ino):
+                self.cache.invalidator.expire_attributes(changed)
+            raise
 
     def _note_estale(self, error: FsError, ctx: FuseCaller) -> None:
         if error.errno == errno.ESTALE:

@@ -146,26 +146,33 @@ class NameHandlers(HandlerBase):
         inodes.found_without_name(attr.ino, parent)
         return self._attributes(attr)
 
+    async def _admit_creation(self, ctx: FuseCaller) -> None:
+        """Prepare a request that fails if its new name exists."""
+        await self._exclusive_names.prepare()
+        await self.directory_locks.admit(ctx)
+
     @fuse_handler
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int, ctx: FuseCaller
     ) -> EntryAttributes:
         """MKNOD."""
-        await self.directory_locks.admit(ctx)
+        await self._admit_creation(ctx)
         work = self._fs.mknod(
             parent, name, mode, rdev, Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
         )
         attr = await self._inside(work, ctx, parent)
+        await self._confirm_name(parent, name, attr.ino)
         return self._entry(parent, name, attr)
 
     @fuse_handler
     async def mkdir(self, parent: int, name: bytes, mode: int, ctx: FuseCaller) -> EntryAttributes:
         """MKDIR."""
-        await self.directory_locks.admit(ctx)
+        await self._admit_creation(ctx)
         work = self._fs.mkdir(
             parent, name, mode & 0o7777, Caller(ctx.uid, ctx.gid), umask=self._umask(ctx)
         )
         attr = await self._inside(work, ctx, parent)
+        await self._confirm_name(parent, name, attr.ino)
         return self._entry(parent, name, attr)
 
     @fuse_handler
@@ -173,19 +180,21 @@ class NameHandlers(HandlerBase):
         self, parent: int, name: bytes, target: bytes, ctx: FuseCaller
     ) -> EntryAttributes:
         """SYMLINK."""
-        await self.directory_locks.admit(ctx)
+        await self._admit_creation(ctx)
         work = self._fs.symlink(parent, name, target, Caller(ctx.uid, ctx.gid))
         attr = await self._inside(work, ctx, parent)
+        await self._confirm_name(parent, name, attr.ino)
         return self._entry(parent, name, attr)
 
     @fuse_handler
     async def link(self, ino: int, parent: int, name: bytes, ctx: FuseCaller) -> EntryAttributes:
         """LINK."""
-        await self.directory_locks.admit(ctx)
+        await self._admit_creation(ctx)
         self.cache.inode_locked(ino)
         await self.cache.dirty_pages.before_link(ino)
         attr = await self._inside(self._fs.link(ino, parent, name), ctx, parent)
         self.cache.lingering.release_if_linked(ino)
+        await self._confirm_name(parent, name, ino)
         return self._entry(parent, name, attr)
 
     @fuse_handler
@@ -277,6 +286,8 @@ class NameHandlers(HandlerBase):
         changed. The first attempt then gets ESTALE. A retry is always carried out, and the names
         are invalidated afterwards.
         """
+        if flags & RENAME_NOREPLACE:
+            await self._exclusive_names.prepare()
         await self.directory_locks.admit(ctx)
         fs = self._fs
         inodes = self.cache.inodes
@@ -330,3 +341,9 @@ class NameHandlers(HandlerBase):
         if other and flags & RENAME_EXCHANGE:
             inodes.moved(other, old_key, name)
             self.cache.validity.renamed((new_parent, new_name), (parent, name), other)
+        if flags & RENAME_NOREPLACE:
+            try:
+                await self._confirm_name(new_parent, new_name, actual[0])
+            except BaseException:
+                self.cache.invalidator.queue_entry(parent, name)
+                raise

@@ -133,6 +133,8 @@ class OpenHandlers(HandlerBase):
         """
         is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
         guard = self._writer_guard if flags & os.O_ACCMODE == os.O_RDWR and parent < TOP else None
+        if flags & os.O_EXCL:
+            await self._exclusive_names.prepare()
         if guard:
             await self._inside(guard.before_create(parent, name), ctx, parent)
         while True:
@@ -145,6 +147,8 @@ class OpenHandlers(HandlerBase):
                 if e.errno != errno.EEXIST or flags & os.O_EXCL:
                     raise
             else:
+                if flags & os.O_EXCL:
+                    await self._confirm_file(parent, name, attr.ino, handle)
                 reply = self._created(parent, name, attr, handle, flags)
                 if guard:
                     try:
@@ -166,6 +170,15 @@ class OpenHandlers(HandlerBase):
                 info = await OpenHandlers.open(self, found.ino, flags, ctx)
                 found = await self.cache.replaced.attributes(found.ino)
                 return info, self._entry(parent, name, found)
+
+    async def _confirm_file(self, parent: int, name: bytes, ino: int, handle: int) -> None:
+        """`_confirm_name` for a new file, which is closed after a failure."""
+        try:
+            await self._confirm_name(parent, name, ino)
+        except BaseException:
+            with trio.CancelScope(shield=True):
+                await self._fs.release(handle)
+            raise
 
     @fuse_handler
     async def tmpfile(

@@ -42,6 +42,17 @@ async def lease(fs, root, *, write=True):
     raise AssertionError("the lease was not granted")
 
 
+async def lease_volume(fs):
+    """Work until a session has the write lease on `/`."""
+    fs.session._holder._delegate = True
+    for _ in range(100):
+        await fs.setattr(ROOT_INO, mode=0o755)
+        await trio.sleep(0.1)
+        if fs.session.has_volume_lease:
+            return
+    raise AssertionError("the lease was not granted")
+
+
 @contextlib.asynccontextmanager
 async def two_directories(*modes):
     """Mounts that request no leases by themselves, and the directories /a and /b.

@@ -27,8 +27,8 @@ BUDGETS = {
     "page_read": Budget(calls=109, switches=0.14, messages=1.98),
     "create": Budget(calls=532, switches=0.54, messages=0.2),
     "shared_create": Budget(calls=1037, switches=3.25, messages=2.69),
-    "maildir": Budget(calls=1980, switches=9.04, messages=6.5),
-    "first_read": Budget(calls=389, switches=1.08, messages=1.11),
+    "maildir": Budget(calls=2104, switches=17.77, messages=10.52),
+    "first_read": Budget(calls=398, switches=1.08, messages=1.11),
     "kv_put": Budget(calls=804, switches=11.13, messages=10.06),
     "rpc": Budget(calls=52, switches=3.0, messages=2.0),
 }

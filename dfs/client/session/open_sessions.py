@@ -9,6 +9,7 @@ from dfs.volume.records.entry_types import (
     TypedEntry,
     closed_by,
 )
+from dfs.volume.records.session_kinds import SessionKind, session_kind
 
 
 class OpenSessions:
@@ -17,10 +18,11 @@ class OpenSessions:
     The set is known only after the genesis entry or a checkpoint entry, which lists all sessions.
     """
 
-    __slots__ = ("_known", "_placeholders", "_reporters", "_writers")
+    __slots__ = ("_known", "_placeholders", "_reporters", "_workers", "_writers")
 
     def __init__(self) -> None:
         self._writers: set[SessionId] = set()
+        self._workers: set[SessionId] = set()  # writers that the cluster itself has opened
         self._reporters: set[SessionId] = set()  # sessions that report their open orphans
         self._placeholders: set[SessionId] = set()  # which stand for absent clients
         self._known = False
@@ -28,6 +30,7 @@ class OpenSessions:
     def forget(self) -> None:
         """Make the set unknown, because entries were skipped."""
         self._writers.clear()
+        self._workers.clear()
         self._reporters.clear()
         self._placeholders.clear()
         self._known = False
@@ -38,6 +41,7 @@ class OpenSessions:
             self._add(entry)
         elif ended := closed_by(entry):
             self._writers.difference_update(ended)
+            self._workers.difference_update(ended)
             self._reporters.difference_update(ended)
             self._placeholders.difference_update(ended)
         elif isinstance(entry, GenesisEntry):
@@ -54,6 +58,9 @@ class OpenSessions:
             return
         if session.mode != "ro":
             self._writers.add(sid)
+            kind = session_kind(session.label)
+            if kind.is_housekeeping or kind is SessionKind.GEO_WORKER:
+                self._workers.add(sid)
         if session.nonce.startswith(entries.REPORTS_ORPHANS):
             self._reporters.add(sid)
 
@@ -69,6 +76,10 @@ class OpenSessions:
     def is_only_writer(self, sid: SessionId) -> bool:
         """Whether `sid` is known to be the only session open for writing."""
         return self._known and self._writers == {sid}
+
+    def has_rival(self, sid: SessionId) -> bool:
+        """Whether a program of this site may create names through a session other than `sid`."""
+        return not self._known or len(self._writers) - len(self._workers) > (sid in self._writers)
 
     def other_writers(self, sid: SessionId) -> frozenset[SessionId] | None:
         """The sessions besides `sid` that are open for writing, or None if they are unknown."""

@@ -19,6 +19,7 @@ from dfs.client.scheduler.scheduler import scheduler_of
 from dfs.client.session.commit.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit.commit_trace import CommitTrace
 from dfs.client.session.commit.committer import CommitCounts, Committer
+from dfs.client.session.commit.exclusive_names import ExclusiveNames
 from dfs.client.session.commit.retained_chunks import MAX_RETAINED, Retained
 from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.commit.transactions import Change, TransactionRunner
@@ -131,6 +132,7 @@ class Session(OldSessionNames):
         self.oplocks = self._guard.oplocks
         self._rights = RightsQuery(state, self._guard)
         self._committer = Committer(state, self._follower, self._holder)
+        self.exclusive_names = ExclusiveNames(state, self._committer, lambda: self._watcher.sparse)
         self._file_leases = FileLeases(
             state, self._holder, self._guard, self._watcher, self._committer.stall.check
         )

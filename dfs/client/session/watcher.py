@@ -22,6 +22,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO, SessionId
 from dfs.client.hard.outages import DEADLINE
+from dfs.client.session.commit.exclusive_names import CLOCK_MARGIN, outlast_lone_holder
 from dfs.client.session.commit.stall import wait_until_disks_full
 from dfs.client.session.commit.stranded import ReintegrationResult
 from dfs.client.session.commit.write_lease import WriteLeaseKind
@@ -120,6 +121,7 @@ class Watcher:
         """Open a session. Full disks are reported early instead of at the deadline."""
         state = self._state
         give_up = self._clock.monotonic() + state.deadline
+        is_new_writer = state.mode == "rw" and not (state.generation or state.recovery.since)
         reply: tuple[float, _OpenReply] | DfsError
 
         async def ask(scope: trio.CancelScope) -> None:
@@ -179,6 +181,9 @@ class Watcher:
             self._holder.note_reply(asked_at, session.leader, NO_LEASE)
         else:  # A long tail arrives in parts, and `watch` fetches the rest.
             state.router.note_leader(session.leader)
+            # The leader also withholds the last entry after it has waited for a holder in vain.
+            if is_new_writer and self._clock.monotonic() - asked_at >= HOLDER_WAIT / CLOCK_MARGIN:
+                await outlast_lone_holder()
 
     async def _abandon(self, sid: SessionId, why: str) -> NoReturn:
         """Close a new session whose reintegration must be repeated, and raise `FsError`.

@@ -65,8 +65,8 @@ class Scene:
         mount = model_mount(self.world, f"client{self._mounts}", volume, **options)
         return await self.stack.enter_async_context(mount)
 
-    async def create_file(self, kernel, path, *, sync=False):
-        file = await kernel.create(path)
+    async def create_file(self, kernel, path, flags=os.O_WRONLY, *, sync=False):
+        file = await kernel.create(path, flags)
         await file.write(0, self.bytes(PAGE))
         if sync:
             await file.sync()
@@ -190,7 +190,7 @@ async def maildir(scene):
     """Create, write, sync, close and rename files on two mounts in one maildir."""
 
     async def operation(kernel, number):
-        await scene.create_file(kernel, f"tmp/{number}", sync=True)
+        await scene.create_file(kernel, f"tmp/{number}", os.O_WRONLY | os.O_EXCL, sync=True)
         await kernel.rename(f"tmp/{number}", f"new/{number}")
 
     first = await scene.mount()
