@@ -40,7 +40,8 @@ class MountArguments:
     after_conflict: str
     xattrs: bool | None
     acls: bool | None
-    relatime: bool
+    relatime: bool | None
+    noatime: bool
     survive: bool
     noexec: bool
     dev: bool

@@ -22,7 +22,6 @@ import trio
 from dfs.base.formatting import printable
 from dfs.base.idmap import IDENTITY, IdMap
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.atimes import AccessTimes
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
@@ -91,7 +90,7 @@ class MountOptions:
     exclusive: bool = False  # needs an exclusive session
     xattrs: bool | None = None  # see `serves_xattrs`
     acls: bool | None = None  # whether ACLs can be set; None leaves that to the volume's setting
-    relatime: bool = False
+    relatime: bool = True
     noexec: bool = False
     dev: bool = False
     suid: bool = False
@@ -245,12 +244,11 @@ async def mounted(
     root = await (find() if recovery is None else recovery.root(fs, find))
     transport = make_transport(options.transport) if recovery is None else recovery.transport
     invalidator = rooted_invalidator(transport, root)
-    atimes = AccessTimes(fs.session) if options.relatime and not options.read_only else None
     cache_prober = StatProber(options.mountpoint)
     cache = _make_cache(fs, options, recovery, root, transport, invalidator, cache_prober)
     lock_prober = StatProber(options.mountpoint)
     locks = _make_locks(fs, options, recovery, cache, lock_prober)
-    operations = _make_handlers(fs, options, recovery, root, transport, cache, locks, atimes)
+    operations = _make_handlers(fs, options, recovery, root, transport, cache, locks)
     if isinstance(fs, BrowsingFileSystem):
         fs.numbers.held = cache.inodes.__contains__
         fs.mount_root = root
@@ -268,7 +266,7 @@ async def mounted(
     try:
         with guarded(where) if recovery is None else recovery.guarded(where):
             async with _last_sweep(cache, transport, where), trio.open_nursery() as nursery:
-                _start_tasks(nursery, fs, operations, atimes, options.mountpoint, where)
+                _start_tasks(nursery, fs, operations, options.mountpoint, where)
                 if recovery is not None and not fs.session.exclusive:
                     nursery.start_soon(recovery.page_versions.run)
                 try:
@@ -283,7 +281,7 @@ async def mounted(
                         recovery.crashed()
                     raise
                 nursery.cancel_scope.cancel()
-        await _tidy(cache, atimes)
+        await _tidy(fs, cache)
         invalidator.stop()
         if invalidator.is_running() and not is_disconnected(transport.device):
             abort_connection(where)  # The thread would keep the device open, and wait for ever.
@@ -329,6 +327,7 @@ def _make_cache(
         prober=prober,
         trusts_pages=options.trust_page_cache,
         features=transport.agreed if isinstance(transport, KernelTransport) else None,
+        relatime=options.relatime and not (options.read_only or options.image),
     )
 
 
@@ -357,7 +356,6 @@ def _make_handlers(
     transport: FuseTransport,
     cache: KernelCache,
     locks: MountLocks | None,
-    atimes: AccessTimes | None,
 ) -> Operations:
     # COMPAT(0.3): INIT is not repeated for an upgrade, so a mount keeps the features that it has.
     inherited = recovery and recovery.requests.agreement
@@ -373,7 +371,6 @@ def _make_handlers(
         xattrs=options.serves_xattrs(features),
         acls=options.sets_acls(fs.session.params) and InitFeature.POSIX_ACL in features,
         enforce_acls=InitFeature.POSIX_ACL in features,
-        atimes=atimes,
         # Root squashing awaits its permission checks first, so it would log the target too late.
         on_target=None if recovery is None or squashed else recovery.requests.note_inode,
     )
@@ -419,7 +416,6 @@ def _start_tasks(
     nursery: trio.Nursery,
     fs: FileSystem,
     operations: Operations,
-    atimes: AccessTimes | None,
     mountpoint: str,
     where: str,
 ) -> None:
@@ -447,25 +443,18 @@ def _start_tasks(
         nursery.start_soon(operations.limit_refusals)
     if operations.killed_callers is not None:
         nursery.start_soon(operations.killed_callers.run)
-    if atimes is not None:
-        nursery.start_soon(atimes.run)
+    nursery.start_soon(cache.readers.run)
 
 
-async def _tidy(cache: KernelCache, atimes: AccessTimes | None) -> None:
+async def _tidy(fs: FileSystem, cache: KernelCache) -> None:
     """Release the open inodes, and commit the access times."""
     # Committing dirty data follows and matters more, so this cleanup has a short limit.
     with trio.move_on_after(TIDY_TIMEOUT) as limit:
         await cache.pins.unpin_all()
         await cache.lingering.release_all()
-        if atimes is not None:
-            try:
-                await atimes.commit()
-            except DfsError as e:
-                log.warning("access times are not committed: %s", e)
     if limit.cancelled_caught:
-        log.warning(
-            "gave up releasing open inodes and committing access times after %g s", TIDY_TIMEOUT
-        )
+        log.warning("gave up releasing open inodes after %g s", TIDY_TIMEOUT)
+    await fs.atimes.finish()
 
 
 def _detach(transport: FuseTransport, mountpoint: str, attachment: _Attachment) -> None:

@@ -166,7 +166,7 @@ def _checked_options(arguments: MountArguments) -> MountOptions:
         exclusive=arguments.exclusive,
         xattrs=arguments.xattrs,
         acls=arguments.acls,
-        relatime=arguments.relatime,
+        relatime=arguments.relatime is not False and not arguments.noatime,
         noexec=arguments.noexec,
         dev=arguments.dev,
         suid=arguments.suid,

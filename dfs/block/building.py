@@ -44,7 +44,7 @@ class TargetOptions(NamedTuple):
 
     read_only: bool = False
     noexec: bool = False
-    relatime: bool = False
+    noatime: bool = False
     dev: bool = False
     suid: bool = False
     device: bool = False  # provide the device node, even if the image has a file system
@@ -54,7 +54,7 @@ class TargetOptions(NamedTuple):
         wanted = {
             os.ST_RDONLY: self.read_only,
             os.ST_NOEXEC: self.noexec,
-            os.ST_NOATIME: not self.relatime,
+            os.ST_NOATIME: self.noatime,
             os.ST_NODEV: not self.dev,
             os.ST_NOSUID: not self.suid,
         }

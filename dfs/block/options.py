@@ -22,6 +22,7 @@ IMPLIED = {
     *("--exclusive", "--hard", "--survive", "--hide-snapshots", "--image", "--transport"),
     *("--writeback-cache", "--trust-page-cache", "--syncfs", "--xattrs", "--acls"),
     "--snapshots",  # ignored, so that `dfs.toml` can ask for it for all other volumes
+    "--relatime",
 }
 
 
@@ -41,6 +42,7 @@ def divide(arguments: Iterable[str], *, may_pin: bool = False) -> tuple[list[str
         if reason := REFUSED.get(flag) or REFUSED.get(argument):
             what = "VOLUME:/PATH" if flag == "--folder" else f"the option {argument[2:]}"
             raise InvalidArgument(f"{what} does not work with a block volume: {reason}")
+        key = "noatime" if key == "no_relatime" else key
         if key in TargetOptions._fields:
             target[key] = True
         elif flag not in IMPLIED:

@@ -26,6 +26,7 @@ from dfs.base.codec import Buffer
 from dfs.base.disk_limits import LAST_WRITES_SHARE
 from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore, using_reserve
+from dfs.client.data.atimes import AccessTimes
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data
 from dfs.client.data.filelocks import FileLocks, LockSpec
@@ -145,6 +146,7 @@ class FileSystem:
         self._reintegrator = Reintegrator(
             session, self.files, self.namespace, chunks, self.crashes, self.known_places
         )
+        self.atimes = AccessTimes(session, lambda: bool(self.quota.full))
         self.ranges = RangeOperations(session, self.files)
         self.locks = FileLocks(session, self.files, self.handles)
         self._writeback = self.files.writeback
@@ -206,6 +208,8 @@ class FileSystem:
                 self.session.set_upload_probe(self.files.uploads.is_progressing)
                 self.session.set_written_files_source(self._written_files)
                 nursery.start_soon(self.files.orphans.run, self._purge_after)
+                self.session.set_access_adopter(self.atimes.adopt)
+                nursery.start_soon(self.atimes.run)
             task_status.started()
 
     def _written_files(self) -> set[int]:
@@ -338,6 +342,8 @@ class FileSystem:
         is the handle of an ftruncate(2).
         """
         self._require_writable(ino)
+        if atime is not None:
+            self.atimes.discard(ino)
         if size is not None:
             check = None
             if through is not None:

@@ -182,9 +182,11 @@ MOUNT_OPTIONS = (
     ),
     _switch(
         "relatime",
-        "Update access times as the relatime mount option does. By default, reads do not update"
-        " them.",
+        "Let a read update an access time that is a day old, or older than the file's last change."
+        " This is the default.",
+        passes_negative=True,
     ),
+    _switch("noatime", "Do not let reads update access times.", negative="atime"),
     _switch(
         "survive",
         "Replace the mount process if it dies, so that programs keep their open files and unsynced"

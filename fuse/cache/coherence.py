@@ -12,7 +12,7 @@ numbers from `HISTORY_INO` on belong to `.snapshots`.
 
 import errno
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -29,6 +29,7 @@ from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.lingering import LingeringFiles
 from dfs.fuse.cache.nested_mounts import NestedMountGuard
+from dfs.fuse.cache.open_readers import OpenReaders
 from dfs.fuse.cache.outdated import OutdatedInodes
 from dfs.fuse.cache.pages.append_ends import AppendEnds
 from dfs.fuse.cache.pages.appends import AppendTracker
@@ -90,12 +91,14 @@ class KernelCache:
         prober: StatProber | None = None,
         trusts_pages: bool = False,
         features: Callable[[], InitFeature] | None = None,
+        relatime: bool = False,
     ) -> None:
         """Subscribe to the changes of other clients; `root` is the inode that is mounted.
 
         `PagePrefill` describes `store`, and `CacheValidity` describes `can_expire` and `brief`.
         `prober` is for `OutdatedInodes`, and `trusts_pages` enables `TrustedPages`. `features`
-        returns those of the kernel, and is None with pyfuse3.
+        returns those of the kernel, and is None with pyfuse3. With `relatime`, reads move access
+        times.
         """
         survives = hooks is not None
         hooks = hooks or RecoveryHooks()
@@ -150,11 +153,14 @@ class KernelCache:
         self.lingering = LingeringFiles(fs, self.inodes, invalidator, hooks.on_linger)
         # With the writeback cache, the kernel's pages may be newer than the file system's content.
         self.prefill = PagePrefill(fs, None if fs.kernel_times else store)
+        self.readers = OpenReaders(fs, self._expire_access_time)
+        self.relatime = relatime
         self._writing: dict[int, int] = {}  # writable handle -> inode
         self._suspects: set[int] = set()  # see `suspect_written_files`
         self._inherited_until = 0.0  # when the replies of the previous process have expired
         if not exclusive:
             fs.session.on_change(self._changed_elsewhere)
+            fs.atimes.on_foreign_access(self._read_elsewhere)
         fs.files.add_listener(self)
 
     def _on_retry(self, thread: int, is_expected: bool) -> None:
@@ -217,6 +223,17 @@ class KernelCache:
                 self.grown.changed(ino)
                 self.prefill.forget(ino)
 
+    def _read_elsewhere(self, inos: Collection[int]) -> None:
+        """Show the access times of other clients' reads. The pages and names stay valid."""
+        for ino in inos:
+            if self._is_cached(ino) and not self._is_uncached_directory(ino):
+                self._expire_access_time(ino)
+
+    def _expire_access_time(self, ino: int) -> None:
+        # The kernel would ignore a reply in flight, which may bring the size of a changed file.
+        if ino not in self.sizes:
+            self.invalidator.expire_attributes(ino)
+
     def _is_cached(self, ino: int) -> bool:
         """Whether the kernel has an inode. Otherwise no FORGET would ever free the state for it."""
         inodes = self.inodes
@@ -266,6 +283,8 @@ class KernelCache:
         self.open_inodes.opened(handle, ino, flags)
         if not flags & os.O_DIRECTORY:
             self.short_reads.opened(handle, ino, flags)
+            if self.relatime:
+                self.readers.opened(handle, ino, flags)
         if flags & os.O_DIRECT:
             self.short_reads.opened_direct(handle, ino)
             self.direct_reads.opened(handle, flags)
@@ -314,6 +333,7 @@ class KernelCache:
         if self.direct_reads.files:
             self.direct_reads.released(handle)
         self.direct_writes.released(handle)
+        self.readers.released(handle)
         self._writing.pop(handle, None)
         ino = self.open_inodes.inode(handle)
         self.mapped.released(handle, ino)

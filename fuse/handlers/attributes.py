@@ -80,6 +80,8 @@ class AttributeHandlers(HandlerBase):
         pyfuse3 does not say that, and passes None.
         """
         is_open = ino in self._short_reads.files
+        if opened and self._readers.unchecked:
+            self._readers.note_cached_read(ino)
         if is_open and ctx is not None and self._short_reads.is_helper(ino, ctx.pid):
             return self._uncached_attributes(await self._fs.getattr(ino))
         await self.directory_locks.admit_attributes(ctx, ino)
@@ -175,8 +177,8 @@ class AttributeHandlers(HandlerBase):
         if is_delivery(attr, fields):
             await self.cache.append_ends.serve_pauses(ino)
             return await self._delivered_attributes(ino)
-        if self._atimes is not None and fields.update_atime:
-            self._atimes.discard(ino)
+        if fields.update_atime:
+            self._readers.times_set(ino)
         if fields.update_mtime and not fields.update_size:
             # Pages that were written through a mapping would arrive later and change the time.
             # During a truncation the kernel writes no pages, so this would wait in vain.

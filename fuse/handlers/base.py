@@ -7,7 +7,6 @@ import errno
 from collections.abc import Callable, Sequence
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.client.history.browsing import TOP
 from dfs.client.posix.permissions import FilePermissions
@@ -59,7 +58,6 @@ class HandlerBase(binding.Operations):
         xattrs: bool = False,
         acls: bool = False,
         enforce_acls: bool = False,
-        atimes: AccessTimes | None = None,
         on_target: Callable[[int], None] | None = None,
     ) -> None:
         """Serve `fs`; `forms` comes from the transport.
@@ -67,10 +65,9 @@ class HandlerBase(binding.Operations):
         `xattrs` serves extended attributes, and `acls` also lets programs set ACLs. Every mount
         passes `enforce_acls`, unless an older release has started it without ACLs.
 
-        Without `locks`, the kernel manages the locks of this mount. Without `atimes`, reads do not
-        change access times. `on_target` is called, before anything changes, with the inode of which
-        a request removes a name or changes an extended attribute; `--survive` logs that inode.
-        It is 0 if this process has not looked the name up.
+        Without `locks`, the kernel manages the locks of this mount. `on_target` is called, before
+        anything changes, with the inode of which a request removes a name or changes an extended
+        attribute; `--survive` logs that inode. It is 0 if this process has not looked the name up.
 
         With `claims`, the mount locks databases on behalf of SQLite and LMDB.
         """
@@ -99,7 +96,8 @@ class HandlerBase(binding.Operations):
         self._gets_flushes = not self._exclusive or fs.durable_close or self.enable_writeback_cache
         self.trusted_pages = cache.trusted
         self._new_attributes = forms.attributes
-        self._atimes = atimes
+        self._atimes = fs.atimes
+        self._readers = cache.readers
         self._exclusive_names = fs.session.exclusive_names
         self._on_target = on_target
         self._inside = cache.replaced.inside
@@ -114,7 +112,7 @@ class HandlerBase(binding.Operations):
         self._direct_reads = cache.direct_reads
         self._direct_writes = cache.direct_writes
         self._directories = DirectoryReader(
-            fs, cache, forms, self._blank(), self._fill, atimes, self._reader_guard
+            fs, cache, forms, self._blank(), self._fill, self._reader_guard
         )
         self._privileges = PrivilegeDropper(
             fs, cache.invalidator, self._capable, self._groups_of, xattrs=self.xattrs
@@ -206,7 +204,7 @@ class HandlerBase(binding.Operations):
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
         """Copy attributes into a `_blank` or reused entry; subclasses translate IDs here."""
-        if self._atimes is not None:
+        if attr.ino in self._atimes.pending:
             self._atimes.overlay(attr)
         self.cache.outdated.reported(attr)
         if attr.ino in self._kept.files:

@@ -39,6 +39,8 @@ class ContentHandlers(HandlerBase):
         self, fh: int, offset: int, size: int, then: Callable[[Buffer | None], None]
     ) -> bool:
         """The short path of `read`; see `FileSystem.read_with_callback`."""
+        if fh in self._readers.unchecked:
+            self._readers.note_read(fh)
         if self._direct_reads.files and self._direct_reads.needs_refresh(fh):
             return False
         if self._overdraft.is_reached:
@@ -74,6 +76,8 @@ class ContentHandlers(HandlerBase):
 
         A `direct` read bypasses the kernel's pages. pyfuse3 passes neither that nor the `thread`.
         """
+        if fh in self._readers.unchecked:
+            self._readers.note_read(fh)
         if self._direct_reads.files:
             await self._direct_reads.before_read(fh)
         if self._overdraft.is_reached:
@@ -369,6 +373,8 @@ class ContentHandlers(HandlerBase):
         """
         if not self._gets_flushes:
             raise _ENOSYS
+        if fh in self._readers.unshown:
+            self._readers.show(fh)
         await self.cache.drop_if_suspect(fh)
         await self._fs.flush(fh)
 

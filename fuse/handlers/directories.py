@@ -39,11 +39,19 @@ class DirectoryHandlers(HandlerBase):
             self.directory_locks.opened(handle, ino, ctx.pid)
         return self.cache.open_inodes.opened(handle, ino, os.O_DIRECTORY)
 
-    def listing_cache(self, handle: int) -> ListingCache:
-        """Return whether the kernel may cache the listing of a directory that was just opened."""
-        if self._atimes is not None or handle == REMOVED:
+    def listing_cache(self, handle: int, flags: int = 0) -> ListingCache:
+        """Return whether the kernel may cache the listing of a directory that was just opened.
+
+        `flags` are those of the open(2), which pyfuse3 does not pass.
+        """
+        if handle == REMOVED:
             return ListingCache.NOTHING
-        allowed = self.cache.validity.listing_cache(self.cache.open_inodes.inode(handle))
+        ino = self.cache.open_inodes.inode(handle)
+        allowed = self.cache.validity.listing_cache(ino)
+        if flags & os.O_NOATIME:
+            self._directories.without_atime.add(handle)
+        elif allowed is ListingCache.OLD and self.cache.relatime and self._atimes.would_move(ino):
+            allowed = ListingCache.NEXT  # The listing must reach the mount to count as a read.
         if allowed is ListingCache.OLD:  # The kernel would send no READDIRPLUS.
             self.directory_locks.listed(handle)
         return allowed
@@ -78,4 +86,5 @@ class DirectoryHandlers(HandlerBase):
         self.directory_locks.released(fh)
         self.cache.open_inodes.released(fh)
         self._directories.listings.end(fh)
+        self._directories.without_atime.discard(fh)
         await self._fs.releasedir(fh)

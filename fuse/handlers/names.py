@@ -213,12 +213,13 @@ class NameHandlers(HandlerBase):
         try:
             if ino > TOP:
                 await self.history_access.require(ino, REACH, ctx)
-            if self._atimes is not None:
-                self._atimes.record_access(await self._fs.getattr(ino))
-            return await self._fs.readlink(ino)
+            target = await self._fs.readlink(ino)
         except FsError as e:
             await self._note_vanished(e, ino, ctx)
             raise
+        if self.cache.relatime:
+            self._atimes.record_read(ino)
+        return target
 
     @fuse_handler
     async def unlink(self, parent: int, name: bytes, ctx: FuseCaller) -> None:

@@ -93,11 +93,10 @@ class OpenHandlers(HandlerBase):
             await self._short_reads.learn_size(ino)
         if mode != os.O_RDONLY:
             await self.cache.keep_pages_for(handle, ino)
-        if self._atimes is not None and mode == os.O_RDONLY and not flags & os.O_NOATIME:
-            # Reads of cached pages do not reach the mount, so the open counts as an access.
-            with suppress(FsError):  # the handle is open, even if the file is gone meanwhile
-                if self._atimes.record_access(await self._fs.getattr(ino)):
-                    self.cache.invalidator.expire_attributes(ino)
+        if handle in self._readers.unchecked and not flags & os.O_TRUNC:
+            self._readers.note_read(handle)  # Reads of cached pages do not reach the mount.
+            if not self._gets_flushes and handle in self._readers.unshown:
+                self._readers.show(handle)
         if self.enable_writeback_cache and mode != os.O_RDONLY:
             # The kernel may have cached `st_blocks` 0; see `_fill`.
             with suppress(FsError):  # the handle is open, even if the file is gone by now

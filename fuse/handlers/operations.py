@@ -15,7 +15,6 @@ equals `HISTORY_INO`, is the inode of `.snapshots`, and all higher numbers are i
 from collections.abc import Callable
 from typing import TypedDict
 
-from dfs.client.data.atimes import AccessTimes
 from dfs.fuse.handlers.contents import ContentHandlers
 from dfs.fuse.handlers.directories import DirectoryHandlers
 from dfs.fuse.handlers.guarded import GuardedHandlers
@@ -32,7 +31,6 @@ class HandlerOptions(TypedDict, total=False):
     xattrs: bool
     acls: bool
     enforce_acls: bool
-    atimes: AccessTimes | None
     on_target: Callable[[int], None] | None
 
 

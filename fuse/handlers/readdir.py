@@ -8,7 +8,6 @@ reply counts as a lookup, except `.` and `..`.
 from collections.abc import Callable, Sequence
 
 from dfs.base.ids import HISTORY_INO
-from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.client.lookups import PathWalk
 from dfs.fuse.binding import EntryAttributes
@@ -35,7 +34,6 @@ class DirectoryReader:
         forms: ReplyForms,
         blank: EntryAttributes,
         fill: Fill,
-        atimes: AccessTimes | None,
         guard: DatabaseReaderGuard | None = None,
     ) -> None:
         """`fill(blank, attr)` builds each entry; one object suffices, because replies copy it."""
@@ -45,7 +43,8 @@ class DirectoryReader:
         self._blank = blank
         blank.entry_timeout = blank.attr_timeout = SHORT
         self._fill = fill
-        self._atimes = atimes
+        self._relatime = cache.relatime
+        self.without_atime: set[int] = set()  # the handles that were opened with O_NOATIME
         self._guard = guard
         self._validity = cache.validity
         self._sizes = cache.sizes
@@ -64,8 +63,8 @@ class DirectoryReader:
                     # `..` of the mount's root is the root itself.
                     attr = await self._fs.lookup(ino, b"." if ino == self._inodes.root else name)
                 if cookie == 1:
-                    if self._atimes is not None:
-                        self._atimes.record_access(attr)
+                    if self._relatime and fh not in self.without_atime:
+                        self._fs.atimes.record_access(attr)
                     self.listings.begin(fh, ino, attr.size if self._add_name is not None else 0)
                 if not self._add_entry(token, name, self._fill(self._blank, attr), cookie):
                     return

@@ -466,10 +466,12 @@ class RequestDecoder:
 
     # ------------------------------------------------------------------ directories
 
-    async def opendir(self, head: Head, _body: memoryview) -> Buffer:
+    async def opendir(self, head: Head, body: memoryview) -> Buffer:
         """Open a directory; the reply says whether the kernel may cache its listing."""
         handle = await self._operations.opendir(head[NODE], _caller(head))
-        return wire.OPEN_OUT.pack(handle, _LISTING_FLAGS[self._operations.listing_cache(handle)])
+        flags, _ = wire.OPEN_IN.unpack_from(body)
+        allowed = self._operations.listing_cache(handle, flags)
+        return wire.OPEN_OUT.pack(handle, _LISTING_FLAGS[allowed])
 
     async def readdirplus(self, _head: Head, body: memoryview) -> Buffer:
         """Return one page of a directory's entries."""

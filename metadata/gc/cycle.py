@@ -48,7 +48,7 @@ from dfs.metadata.gc.bookkeeping import VolumeTrees
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter, Unreadable
 from dfs.metadata.gc.disk_survey import ROLES, DiskSurvey, GcDisk
-from dfs.metadata.gc.history import HistoryUpkeep
+from dfs.metadata.gc.history import HistoryUpkeep, ReadVolumes
 from dfs.metadata.gc.history_limits import ACCOUNTING, HistoryLimits
 from dfs.metadata.gc.quotas import QuotaEnforcer, writable
 from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
@@ -190,7 +190,7 @@ class GcCycle:
             upkeep = HistoryUpkeep(
                 session, report, self._expiry_time(), self._time, self._paused_since
             )
-            await upkeep.run(volumes, marks)
+            await upkeep.run(volumes, marks, ReadVolumes(self._cluster, self._counts))
             # A client that got a tree before its volume was marked has registered it by now, or
             # must ask again (`dfs.client.snapshots`).
             await force_checkpoint(

@@ -1,5 +1,6 @@
 """The upkeep of history: each GC cycle adds restore points, and expires others by policy."""
 
+import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -8,25 +9,37 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.gc_epochs import gc_cycle_of
+from dfs.base.hashing import digest
 from dfs.client import states
+from dfs.client.connect import Cluster
 from dfs.client.history.pins import expired
 from dfs.client.registry import CREATED, VolumeInfo
 from dfs.client.session.requests.checkpoints import ForcedCheckpoint, recent_writers
 from dfs.client.session.session import Session
 from dfs.client.states import State
-from dfs.errors import InvalidArgument
+from dfs.errors import DfsError, InvalidArgument
 from dfs.metadata.gc.anchors import StateLifetime, note_ended_states, spared_indexes
+from dfs.metadata.gc.refcounts import ONLY_READ, RefCounts
 from dfs.metadata.gc.report import GcReport
 from dfs.metadata.gc.retentionclock import CycleTime
 from dfs.volume.dates import TOLERANCE, lowered, next_date
 from dfs.volume.items import ROUND_KEY, decode_volume, volume_key
+from dfs.volume.records.access_times import was_only_read
 from dfs.volume.retention import policy_of, surplus
+from dfs.volume.trees.node import Missing
+from dfs.volume.trees.nodecache import NodeCache
+from dfs.volume.trees.paged_diff import changes
 from dfs.volume.view import Txn
+
+log = logging.getLogger(__name__)
 
 VOLUMES = 16  # asked for their writers at once
 WRITERS = 8  # writer names that a restore point records
 # Rows that one transaction changes. A row has at most 9 KiB, so a commit stays below `MAX_REQUEST`.
 MAX_ROWS = 512
+FETCH_TIMEOUT = 10.0  # seconds for some tree nodes
+COMPARE_TIMEOUT = 60.0  # seconds for two trees of a volume
+DIFFERENCES = 256  # that are compared at once
 
 
 class HistoryChange(NamedTuple):
@@ -60,6 +73,64 @@ class HistoryChange(NamedTuple):
             yield HistoryChange(info, first_new, first_gone, first_pins)
 
 
+class ReadVolumes:
+    """Finds the volumes that programs have only read since their last restore point.
+
+    A restore point for new access times would use the history budget, and would split the quiet
+    time whose state the anchors keep. A note remembers that a tree equals the last restore point,
+    so a cycle compares only what the previous one has not seen. Any doubt counts as a change.
+    """
+
+    def __init__(self, cluster: Cluster, counts: RefCounts) -> None:
+        self._cluster = cluster
+        self._counts = counts
+        self._heads = counts.heads()
+
+    async def has_changed(self, volume: bytes, point: bytes, root: bytes) -> bool:
+        """Whether the tree `root` differs from the tree `point` in more than access times."""
+        if not point:
+            return True
+        name = ONLY_READ + volume.hex()
+        noted = self._counts.note(name)
+        if noted == _fingerprint(point, root):
+            return False
+        head, _ = self._heads.get(volume, (point, b""))
+        base = head if noted == _fingerprint(point, head) else point
+        with trio.move_on_after(COMPARE_TIMEOUT):
+            try:
+                if await self._differs(base, root):
+                    return True
+            except DfsError as e:
+                log.debug("volume %s counts as changed: %s", volume.hex(), e)
+                return True
+            self._counts.put_note(name, _fingerprint(point, root))
+            return False
+        return True
+
+    async def _differs(self, old: bytes, new: bytes) -> bool:
+        nodes = NodeCache()
+        after = b""
+        limit = 1  # The first difference usually decides.
+        while True:
+            try:
+                found = changes(nodes.get, old, new, after, limit)
+            except Missing as e:
+                nodes.add(await self._cluster.blobs.get_many(e.hashes, timeout=FETCH_TIMEOUT))
+                continue
+            if not all(was_only_read(*difference) for difference in found):
+                return True
+            if len(found) < limit:
+                return False
+            after, _, _ = found[-1]
+            limit = DIFFERENCES
+            await trio.lowlevel.checkpoint()
+
+
+def _fingerprint(point: bytes, root: bytes) -> int:
+    """A number for a pair of trees, which fits into a note."""
+    return int.from_bytes(digest(point + root)[:8], signed=True)
+
+
 @dataclass(frozen=True, slots=True)
 class HistoryUpkeep:
     """Step 4 of one GC cycle. Times are in ns."""
@@ -71,7 +142,10 @@ class HistoryUpkeep:
     paused_since: int  # Restore points up to this date do not expire.
 
     async def run(
-        self, volumes: Sequence[VolumeInfo], marks: Mapping[bytes, ForcedCheckpoint]
+        self,
+        volumes: Sequence[VolumeInfo],
+        marks: Mapping[bytes, ForcedCheckpoint],
+        read_volumes: ReadVolumes,
     ) -> None:
         """Register the marked trees that are new, and expire by policy. Raises `DfsError`."""
         histories: dict[bytes, list[State]] = {}
@@ -82,7 +156,9 @@ class HistoryUpkeep:
             stored = await self.session.read(partial(states.history, volume_id=volume))
             histories[volume] = stored
             last = stored[-1].root if stored else b""
-            if found is not None and info.state == CREATED and found.root not in (b"", last):
+            if found is None or info.state != CREATED or found.root in (b"", last):
+                continue
+            if await read_volumes.has_changed(volume, last, found.root):
                 changed.append(volume)
         writers = await self._writers(changed)
 

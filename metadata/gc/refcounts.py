@@ -32,6 +32,7 @@ _CHECKSUM = "-checksum"  # ends the name of the file with the BLAKE3 digest of t
 
 NO_ORPHANS = "no orphans in "  # a volume, by its id in hex: begins the name of a note
 OVER = "over "  # a quota: the same
+ONLY_READ = "only read "  # a volume: the same
 _TREE_BYTES = "tree bytes of "  # a family, by its salt in hex: the same
 _SCHEMA = """
 CREATE TABLE node (id BLOB PRIMARY KEY, n INTEGER NOT NULL) WITHOUT ROWID;
@@ -302,7 +303,7 @@ class RefCounts:
         self._db.executemany(
             "INSERT INTO head VALUES (?, ?, ?)", [(v, a, b) for v, (a, b) in heads.items()]
         )
-        for prefix in (NO_ORPHANS, OVER):
+        for prefix in (NO_ORPHANS, OVER, ONLY_READ):
             self._db.execute(
                 "DELETE FROM note WHERE substr(name, 1, ?1) = ?2"
                 " AND substr(name, ?1 + 1, 32) NOT IN (SELECT lower(hex(volume)) FROM head)",

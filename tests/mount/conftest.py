@@ -78,7 +78,7 @@ class Sides:
         for key in [key for key in self._mounts if key != ("posix", (), 0)]:
             self.cluster.dfs("umount", self._mounts.pop(key), check=False)
 
-    def reference(self, options="noatime"):
+    def reference(self, options="relatime"):
         """A tmpfs with these mount options."""
         if options not in self._references:
             where = self.base / f"r{next(_numbers)}"
@@ -148,7 +148,7 @@ def mnt(sides, default_mount):
 def same(sides, default_mount):
     """`same(script)`: the script sees the same on the mount as on tmpfs."""
 
-    def run(script, *options, volume=None, reference="noatime"):
+    def run(script, *options, volume=None, reference="relatime"):
         name = f"s{next(_numbers)}"
         mount = (volume,) if volume else default_mount
         places = [sides.mount(*mount, *options) / name, sides.reference(reference) / name]

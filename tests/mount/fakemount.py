@@ -14,7 +14,7 @@ another command until a LOOKUP of that name arrives. With `overtaken`, `at READ 
 same for the next READ, and an invalidation overtakes every READ. `unguarded` sends short replies
 regardless of the kernel's size. The command `hold` waits for `resume`.
 
-`no-xattrs`, `acls`, `no-acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
+`no-xattrs`, `acls`, `no-acls`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
 `folder=PATH` set mount options, as does `syncfs`. The folder is created.
 
 The command `kill PID` kills that process at its next request, after the mount has noticed the
@@ -338,7 +338,7 @@ async def main(mountpoint, *flags):
         mounted = await client(leader, nursery, 0, deadline, clear_privileges=False)
         other = await client(leader, nursery, 1)
         nursery.start_soon(commands, leader, mounted, other)
-        wanted = dict.fromkeys({"acls", "relatime", "syncfs"}.intersection(flags), True)
+        wanted = dict.fromkeys({"acls", "syncfs"}.intersection(flags), True)
         wanted |= {flag[3:]: False for flag in flags if flag in ("no-xattrs", "no-acls")}
         for kind in ("uids", "gids"):
             wanted[kind] = IdMap.parse([f[5:] for f in flags if f.startswith(f"{kind}=")])

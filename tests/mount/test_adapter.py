@@ -447,7 +447,7 @@ def test_setting_an_acl_from_outside_the_group_clears_set_group_id(mount, make):
 @pytest.mark.both_transports
 @pytest.mark.parametrize("size", [4, 4096, 100_000])
 def test_an_access_time_is_new_as_soon_as_the_file_was_read(mount, size):
-    f = mount("relatime").path / "f"
+    f = mount().path / "f"
     f.write_bytes(b"x" * size)
     before = f.stat().st_atime_ns
     assert len(f.read_bytes()) == size

@@ -75,7 +75,7 @@ def test_a_block_volume_keeps_its_files_and_its_unmount_leaves_nothing(blocks):
     blocks.cluster.dfs("volume", "create", "--block", "64M", "first-block")
     target = blocks.mount("first-block")
     (mount,) = mounts_at(target)
-    assert (mount.kind, mount.options) == ("ext4", "rw,nosuid,nodev,noatime")
+    assert (mount.kind, mount.options) == ("ext4", "rw,nosuid,nodev,relatime")
     assert not list(target.iterdir())
     (target / FILE).write_bytes(DATA)
     image = image_mount_of(target)

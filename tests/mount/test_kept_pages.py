@@ -136,7 +136,7 @@ def test_a_cached_database_that_is_being_written_causes_no_reads(
 def test_reads_are_free_after_the_last_write_and_the_times_are_exact(new_mount, stack, options):
     if options:
         new_mount().path.chmod(0o777)
-    mount = new_mount(*options)
+    mount = new_mount("--noatime", *options)
     fd = cached_file(mount / "file", stack)
     reads = mount.metric("read")
     for _ in range(2):

@@ -347,7 +347,7 @@ def test_statfs_reports_capacity_and_usage(sides, mnt):
     s = os.statvfs(mnt)
     assert (s.f_namemax, s.f_bsize, s.f_frsize) == (255, 4096, 4096)
     assert s.f_bavail == s.f_bfree <= s.f_blocks
-    assert s.f_flag & os.ST_NOATIME
+    assert s.f_flag & os.ST_RELATIME
     disk = os.statvfs(sides.base)
     # Three copies on one disk: a third of it, give or take what others on this machine write.
     assert s.f_blocks * 4096 <= disk.f_blocks * disk.f_frsize

@@ -427,7 +427,7 @@ def test_a_read_only_mount_refuses_every_change(sides, tmp_path):
     reference = tmp_path / "reference"
     reference.mkdir()
     tmpfs = ["mount", "-t", "tmpfs", "-o"]
-    subprocess.run([*tmpfs, "noatime,nosuid,nodev,mode=0755", "ro", reference], check=True)
+    subprocess.run([*tmpfs, "relatime,nosuid,nodev,mode=0755", "ro", reference], check=True)
     try:
         mine = sides.mount("ro")
         for place in (mine, reference):
@@ -474,5 +474,5 @@ def test_the_root_is_a_directory_like_any_other(sides):
         os.chmod(".", 0o755)
         os.chown(".", 0, 0)
 
-    compare(script, sides.mount("root"), sides.reference("noatime,size=1m"))
+    compare(script, sides.mount("root"), sides.reference("relatime,size=1m"))
     sides.umount("root")

@@ -40,6 +40,15 @@ def now_ish(ns):
     return abs(ns - time.time_ns()) < 5 * 10**9
 
 
+@pytest.fixture
+def same_with_noatime(same, default_mount):
+    """`same`, for scripts that open a file without reading it, which dfs counts as a read."""
+    volume, *options = default_mount
+    return lambda script: same(
+        script, *options, "--noatime", volume=f"{volume}-noatime", reference="noatime"
+    )
+
+
 def test_utimensat_supports_nanoseconds_now_and_omit(same):
     def script(s):
         create("f")
@@ -100,7 +109,7 @@ def test_a_time_set_is_not_undone_by_data_written_before(mnt):
     assert (s.st_atime_ns, s.st_mtime_ns) == (10**18, 10**18 + 1)
 
 
-def test_name_operations_change_the_same_times_as_on_tmpfs(same):
+def test_name_operations_change_the_same_times_as_on_tmpfs(same_with_noatime):
     def script(s):
         os.mkdir("d")
         os.mkdir("e")
@@ -133,7 +142,7 @@ def test_name_operations_change_the_same_times_as_on_tmpfs(same):
         os.link("d/y", "d/y2")
         s.changes(os.rename, "d/y", "d/y2", watch=(*w, "d/y"))
 
-    same(script)
+    same_with_noatime(script)
 
 
 def test_attribute_operations_change_the_same_times_as_on_tmpfs(same):
@@ -179,12 +188,14 @@ def content_changes(s, *, to_the_same_size):
     s.changes(lambda: os.close(os.open("f", os.O_RDONLY | os.O_CREAT)), watch=w)
 
 
-def test_content_operations_change_the_same_times_as_on_tmpfs(same, default_mount):
+def test_content_operations_change_the_same_times_as_on_tmpfs(same_with_noatime, default_mount):
     # On an exclusive mount, a truncation to the same size leaves the times as they are.
-    same(lambda s: content_changes(s, to_the_same_size="--writeback-cache" not in default_mount))
+    same_with_noatime(
+        lambda s: content_changes(s, to_the_same_size="--writeback-cache" not in default_mount)
+    )
 
 
-def test_a_mapping_that_was_written_changes_mtime_by_msync(same):
+def test_a_mapping_that_was_written_changes_mtime_by_msync(same_with_noatime):
     def script(s):
         create("f", b"x" * 8192)
         with open("f", "r+b") as f, mmap.mmap(f.fileno(), 8192) as m:
@@ -196,7 +207,7 @@ def test_a_mapping_that_was_written_changes_mtime_by_msync(same):
             s.changes(change, watch=("f",))
         s.do(content, "f")
 
-    same(script)
+    same_with_noatime(script)
 
 
 def test_times_of_a_file_stay_when_it_is_committed_later(mnt):
@@ -278,15 +289,18 @@ def reads(s):
         s.changes(content, "f", watch=w)
 
 
-def test_reading_changes_no_time(same):
-    """The default: as on any file system mounted with noatime, which /proc/mounts says."""
+def test_reading_changes_access_times_as_with_relatime(same):
     same(reads)
 
 
+def test_reading_changes_no_time_with_noatime(same_with_noatime):
+    same_with_noatime(reads)
+
+
 @pytest.mark.full
-def test_relatime_updates_access_times_when_enabled(sides):
+def test_access_times_outlast_the_mount(sides):
     """A read moves an access time that is older than the last change, or than a day."""
-    m = sides.mount("relatime", "--relatime")
+    m = sides.mount("relatime")
     f, link, d = m / "f", m / "l", m / "d"
     create(f, b"hello")
     os.mkdir(d)
@@ -311,19 +325,19 @@ def test_relatime_updates_access_times_when_enabled(sides):
     os.close(fd)
     assert os.stat(f).st_atime_ns == first[f]
     content(f)  # changed since
-    sides.umount("relatime", "--relatime")  # commits the recorded access times
-    m = sides.mount("relatime", "--relatime")
+    sides.umount("relatime")  # commits the recorded access times
+    m = sides.mount("relatime")
     assert os.stat(m / "f").st_atime_ns > os.stat(m / "f").st_mtime_ns > first[f]
     os.utime(m / "f", ns=(old, old))
     assert os.stat(m / "f").st_atime_ns == old
-    sides.umount("relatime", "--relatime")
+    sides.umount("relatime")
 
 
-def test_the_mount_options_include_noatime(sides):
+def test_the_mount_options_include_relatime(sides):
     where = str(sides.mount())
     lines = Path("/proc/mounts").read_text().splitlines()
     line = next(x for x in lines if x.split()[1] == where)
-    assert "noatime" in line.split()[3].split(",")
+    assert "relatime" in line.split()[3].split(",")
 
 
 def test_a_time_set_is_not_undone_by_a_mapping_written_before(mnt):

@@ -29,7 +29,7 @@ from tests.support.plugins.needs import require
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 SHARED, EXCLUSIVE = ("suites",), ("suites-x", "--exclusive")
-EVERYTHING = ("suites-a", "--xattrs", "--acls", "--relatime")
+EVERYTHING = ("suites-a", "--xattrs", "--acls")
 EXT4, XFS = ("suites-ext4",), ("suites-xfs",)
 FS_TYPES = {EXT4: "ext4", XFS: "xfs"}  # of the block volumes
 ON_BLOCKS = [

@@ -238,7 +238,7 @@ class Operations:
     mapped_writes = SimpleNamespace(locked=lambda *_: None, before_unlock=AsyncMock())
     listings = ListingCache.NOTHING
 
-    def listing_cache(self, handle):
+    def listing_cache(self, handle, flags):
         return self.listings
 
     def __init__(self):

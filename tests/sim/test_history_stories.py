@@ -107,6 +107,26 @@ async def test_a_disk_that_creeps_into_its_margin_takes_one_per_cent_or_nothing(
         assert len(await s.roots()) == left
 
 
+async def test_reads_add_no_restore_point(monkeypatch):
+    async with story(monkeypatch) as s:
+        await s.put_inline(3)
+        await s.node.skip(MINUTE)
+        points = await s.roots()
+        for number in range(3):
+            async with s.node.open("v") as volume:
+                assert volume.fs.atimes.record_access(
+                    await volume.fs.lookup(1, b"inline%d" % number)
+                )
+                await volume.fs.atimes.commit()
+            for _ in range(2):
+                await s.node.skip(MINUTE)
+                assert await s.roots() == points
+        async with s.node.open("v") as volume:
+            await volume.chmod("inline2", 0o600)
+        await s.node.skip(MINUTE)
+        assert (await s.roots())[:-1] == points
+
+
 async def test_a_burst_of_another_program_costs_a_quiet_volume_nothing(monkeypatch):
     async with story(monkeypatch) as s:
         await s.rewrite_daily(8, MIB)

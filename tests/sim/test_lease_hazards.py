@@ -97,7 +97,7 @@ async def background_work_and_small_copies():
         times = AccessTimes(first.session)
         for ino in (source, attr.ino):
             assert times.record_access(await first.getattr(ino))
-        await times.commit(spare_leases=True)
+        await times.commit()
         assert len(times) == 1
         await trio.sleep(5)
         assert (await second.statfs()).inodes == 5

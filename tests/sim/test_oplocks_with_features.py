@@ -72,7 +72,7 @@ async def access_times_are_committed():
         await creates(first, a)
         times, before = AccessTimes(second.session), await second.lookup(a, b"name")
         times.record_access(before)
-        await times.commit(spare_leases=True)
+        await times.commit()
         assert (await first.lookup(a, b"name")).atime > before.atime
         assert subtrees(first).shares(a)
 

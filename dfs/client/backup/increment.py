@@ -41,6 +41,7 @@ from dfs.client.volumes.settings import KINDS, VolumeSettings, read_settings
 from dfs.errors import AlreadyExists, InUse, NotFound, VolumeNotFound
 from dfs.volume import items
 from dfs.volume.entries import FOREIGN
+from dfs.volume.records.access_times import was_only_read
 from dfs.volume.records.params import as_volume_params
 from dfs.volume.trees.tree import EMPTY
 from dfs.volume.view import Txn
@@ -193,8 +194,8 @@ async def is_as_received(volumes: Registry, info: VolumeInfo, root: bytes) -> bo
 async def _same_files(volumes: Registry, info: VolumeInfo, base: bytes, now: bytes) -> bool:
     """Whether two trees of a volume have the same files.
 
-    Settings do not count, nor do deleted files that programs had open when `base` was sent: the
-    first exclusive session removes these.
+    Settings and access times do not count, nor do deleted files that programs had open when `base`
+    was sent: the first exclusive session removes these.
     """
     there = FixedSession(volumes.cluster, info.volume_id, info.params, now, 0)
     group = items.group(items.ADMIN_INO, items.ORPHAN)
@@ -203,9 +204,10 @@ async def _same_files(volumes: Registry, info: VolumeInfo, base: bytes, now: byt
     }
     after = b""
     while found := await differences(there, base, now, after):
-        for key, _, value in found:
+        for key, old, value in found:
             ino, kind, _ = items.split_key(key)
-            if not (value is None and ino in gone) and kind not in _NO_FILES:
+            is_purged = value is None and ino in gone
+            if not (is_purged or kind in _NO_FILES or was_only_read(key, old, value)):
                 return False
         after = found[-1][0]
     return True

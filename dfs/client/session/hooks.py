@@ -7,8 +7,11 @@ from typing import Protocol
 from dfs.client.session.commit.staged_batch import StagedBatch
 from dfs.client.session.commit.stranded import HeldLock, ReintegrationResult
 from dfs.volume.effects import Effect
+from dfs.wire.methods.watch_rpc import Access
 
 OnChange = Callable[[Sequence[bytes] | None], None]
+OnAccess = Callable[[Collection[int]], None]
+AdoptAccesses = Callable[[Sequence[Access]], None]
 OnFenced = Callable[[bool, set[int]], None]
 OnClosed = Callable[[Sequence[int]], None]
 OnRecall = Callable[[Callable[[], None]], None]
@@ -58,6 +61,8 @@ class SessionHooks:
         self.locks_surveyed: list[Callable[[int], None]] = []  # Session.run
         self.fenced: list[OnFenced] = []  # the parts of a session, and Session.on_fenced
         self.changed: list[OnChange] = []  # Session.on_change
+        self.accessed: list[OnAccess] = []  # Session.on_access
+        self.adopt_accesses: AdoptAccesses | None = None  # Session.set_access_adopter
         self.changing: list[BeforeChange] = []  # Session.before_change
         self.committed: list[OnChange] = []  # Session.on_own_commit
         self.closed: list[OnClosed] = []  # Session.on_closed

@@ -25,9 +25,11 @@ from dfs.client.session.commit.stranded import StrandedChanges
 from dfs.client.session.commit.transactions import Change, TransactionRunner
 from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.client.session.hooks import (
+    AdoptAccesses,
     BeforeChange,
     BeforeCommit,
     Freeze,
+    OnAccess,
     OnChange,
     OnClosed,
     OnFenced,
@@ -48,6 +50,7 @@ from dfs.client.session.old_names import OldSessionNames
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.requests import closing
 from dfs.client.session.requests.flushing import FlushResponder
+from dfs.client.session.requests.forwarded_accesses import forward_accesses
 from dfs.client.session.requests.open_orphans import OpenOrphans, query_open_orphans
 from dfs.client.session.requests.sending_reports import SendingReporter
 from dfs.client.session.rights import InodeRights
@@ -65,6 +68,7 @@ from dfs.volume.records.params import VolumeParams
 from dfs.volume.records.session_kinds import name_to_send
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import NodeCache, Txn, View
+from dfs.wire.methods.watch_rpc import Access
 
 DEADLINE = outages.DEADLINE
 STALLED_REQUEST = 3.0  # seconds after which an unanswered request suggests an outage
@@ -326,6 +330,14 @@ class Session(OldSessionNames):
         """Call `fn(keys)` after changes of other sessions were applied; None means any key."""
         self._state.hooks.changed.append(fn)
 
+    def on_access(self, fn: OnAccess) -> None:
+        """Call `fn(inos)` instead of `on_change` if other sessions have set only access times."""
+        self._state.hooks.accessed.append(fn)
+
+    def set_access_adopter(self, fn: AdoptAccesses) -> None:
+        """Call `fn(accesses)` with those that other sessions pass on; see `forward_accesses`."""
+        self._state.hooks.adopt_accesses = fn
+
     def before_change(self, fn: BeforeChange) -> None:
         """Call `fn(effects)` while the view still lacks the changes of `on_change`."""
         self._state.hooks.changing.append(fn)
@@ -519,6 +531,10 @@ class Session(OldSessionNames):
         if not self._freshness.is_fresh:
             await self._state.wait_fresh(self._clock.monotonic() + self.deadline)
 
+    async def reach_leader(self) -> None:
+        """Wait for a reply to a new request, even under a lease. Raises `FsError` EIO."""
+        await self._freshness.request_refresh().wait()
+
     async def wait_news(self) -> None:
         """COMPAT(0.1): wait until the view has changed or was confirmed."""
         await self._freshness.wait_news()
@@ -578,6 +594,13 @@ class Session(OldSessionNames):
                     left.pop()
                 )
         return groups
+
+    async def forward_accesses(self, root: int, accesses: tuple[Access, ...]) -> None:
+        """Ask the holder of a group of `group_by_lease` to commit access times, which can fail.
+
+        Raises `DfsError` if the leader does not answer.
+        """
+        await forward_accesses(self._state, root, accesses)
 
     @property
     def lease_period(self) -> int | None:

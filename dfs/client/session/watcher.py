@@ -477,6 +477,9 @@ class Watcher:
             self._holder.note_reply(asked_at, reply.leader, reply.lease, flushed=flushed)
             if notice is not None and state.active:
                 self._subtrees.note_reply(asked_at, notice, self._holder.release)
+        accesses = reply.accesses if isinstance(reply, watch_rpc.TailReply) else None
+        if accesses and state.hooks.adopt_accesses is not None:
+            state.hooks.adopt_accesses(accesses)
         return _AppliedReply(seq, known, received=reply.entries, passive=notice is not None)
 
     async def _send_watch(

@@ -5,7 +5,7 @@ from typing import Annotated, NamedTuple
 from dfs.base.ids import SessionId
 from dfs.volume.effects import Effect
 from dfs.wire.arguments import BYTES, ArgumentType, counts, many
-from dfs.wire.fields import COUNT, Count, Flag, Id, Integer, Seconds, Sid
+from dfs.wire.fields import COUNT, INT, Count, Flag, Id, Integer, Seconds, Sid
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import NODE, PROGRAM, Method, Permission
 from dfs.wire.volume_fields import Entries, Inodes, LeaderReply, SessionRequest, VolumeLeaseState
@@ -16,6 +16,7 @@ _ECHO = ArgumentType(
 )
 
 Need = tuple[int, int, int]  # the root of a lease, the inode that is wanted or 0, a `LeaseNeed`
+Access = tuple[int, int, int]  # an inode, the time of its read, and its access time before that
 FullPart = tuple[int, SessionId, tuple[Effect, ...]]  # (seq, author, effects)
 
 
@@ -117,6 +118,7 @@ class TailReply(NamedTuple):
     leader: int
     lease: VolumeLeaseState
     notice: LeaseNotice
+    accesses: tuple[Access, ...] | None = None
 
 
 TAIL = Method(
@@ -141,7 +143,35 @@ TAIL = Method(
     " the number up to which it releases its oplocks, and the numbers that it excepts. Only need 2"
     " concerns shared leases. A reply without need 2 renews the caller's subtree leases for 12 s"
     " from the sending of the request. Errors: Busy (a holder has not answered within a second)."
-    " Older nodes reply with UnknownMethod.",
+    " Older nodes reply with UnknownMethod.\n"
+    "`accesses` are those of `vol.accessed` that have arrived since the last long poll.",
+)
+
+_ACCESS = ArgumentType(
+    "a tuple of 3 integers",
+    test=lambda v: v.__class__ is tuple and len(v) == 3 and all(map(INT.test, v)) and v[0] > 0,
+)
+
+
+class AccessedRequest(NamedTuple):
+    volume: Id
+    sid: Sid
+    root: Count
+    accesses: Annotated[tuple[Access, ...], many("accesses", _ACCESS)]
+    hops: Count | None = None
+
+
+ACCESSED = Method(
+    "vol.accessed",
+    AccessedRequest,
+    LeaderReply,
+    senders=PROGRAM,
+    needs=Permission.WRITE,
+    repeatable=True,
+    about="Passes access times to a holder of the write lease or shared lease on `root`, which"
+    " commits them and keeps its lease. Each of the `accesses` is (inode, time of the read, access"
+    " time that the reader saw). They can be lost, so the caller repeats the request until the"
+    " journal has them. Older nodes reply with UnknownMethod.",
 )
 
 

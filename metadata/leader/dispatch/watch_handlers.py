@@ -56,6 +56,9 @@ class WatchHandlers:
                 calls.serve(watch_rpc.PROMISED, self._promised),
                 calls.serve(watch_rpc.WATCHED, self._watched),
                 route(watch_rpc.OMIT, lambda s, r: s.watches.omit(r.sid)),
+                route(
+                    watch_rpc.ACCESSED, lambda s, r: s.watches.accessed(r.sid, r.root, r.accesses)
+                ),
                 route(watch_rpc.PARTS, lambda s, r: s.watches.parts(r.sid, r.parts)),
             ]
         )

@@ -10,10 +10,13 @@ This module does no I/O and reads no clock.
 
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 
 from dfs.base.ids import Ino, SessionId
 from dfs.volume.grants.leases import NO_ROOT, LeaseNeed
-from dfs.wire.methods.watch_rpc import LeaseNotice
+from dfs.wire.methods.watch_rpc import Access, LeaseNotice
+
+MAX_ACCESSES = 16_384  # that wait for one holder; their senders repeat the others
 
 
 @dataclass(slots=True)
@@ -23,6 +26,7 @@ class _Exchange:
     op: int = 0  # the holder's last operation at that time; 0 if the journal had them all
     shares: dict[Ino, Ino] = field(default_factory=dict)  # root -> an inode that a reader needs
     files: dict[Ino, int] = field(default_factory=dict)  # each with the last ticket that names it
+    accesses: dict[Ino, Access] = field(default_factory=dict)
 
 
 class HolderNotices:
@@ -53,6 +57,21 @@ class HolderNotices:
         asked += [(root, want, int(LeaseNeed.RECALL)) for root, want in recalled.items()]
         asked += [(NO_ROOT, file, int(LeaseNeed.FLUSH)) for file in exchange.files]
         return LeaseNotice(ticket=exchange.posted, needs=tuple(asked))
+
+    def post_accesses(self, holder: SessionId, accesses: Iterable[Access]) -> None:
+        """Keep access times that the holder should commit. They need no ticket and no answer."""
+        waiting = self._exchanges.setdefault(holder, _Exchange()).accesses
+        for access in islice(accesses, max(0, MAX_ACCESSES - len(waiting))):
+            waiting[access[0]] = access
+
+    def take_accesses(self, holder: SessionId) -> tuple[Access, ...] | None:
+        """Remove and return the access times for a reply to the holder, if there are any."""
+        exchange = self._exchanges.get(holder)
+        if exchange is None or not exchange.accesses:
+            return None
+        accesses = tuple(exchange.accesses.values())
+        exchange.accesses.clear()
+        return accesses
 
     def is_unanswered(self, holder: SessionId) -> bool:
         """Whether the holder has not echoed its newest ticket."""

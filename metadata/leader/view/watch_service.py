@@ -16,6 +16,7 @@ from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.volume.gaps import PartId
 from dfs.volume.grants.leases import LeaseNeed
+from dfs.wire.methods import watch_rpc
 from dfs.wire.methods.watch_rpc import (
     CheckpointTree,
     ClaimReply,
@@ -62,6 +63,18 @@ class WatchService:
         """Serve `vol.parts`. Chosen entries never change, so the reply needs no confirmation."""
         parts = self._replica.current_feed().parts(sid, wanted)
         return PartsReply(parts, leader=self._replica.number)
+
+    async def accessed(
+        self, sid: SessionId, root: int, accesses: Sequence[watch_rpc.Access]
+    ) -> LeaderReply:
+        """Serve `vol.accessed`: keep access times for the next `tail` of a lease holder."""
+        term = self._replica.current_term()
+        holders = [row.sid for row in term.core.leases.at(root).values() if row.write]
+        if holders and sid in term.core.sessions:
+            idle_time, now = term.recall.timers.idle_time, self._clock.monotonic()
+            liveliest = min(holders, key=lambda holder: idle_time(holder, now))
+            term.recall.notices.post_accesses(liveliest, accesses)
+        return LeaderReply(self._replica.number)
 
     async def watch(
         self, sid: SessionId, have: int, wait: float, held: tuple[int, ...] | None = None
@@ -116,7 +129,8 @@ class WatchService:
         cut_short = reply.entries and reply.entries[-1][0] < core.seq
         if wait and have < core.seq and not cut_short:
             self._start_pause(sid, core)
-        return TailReply(*reply, notice=recall.notice(sid))
+        accesses = recall.notices.take_accesses(sid) if wait else None
+        return TailReply(*reply, notice=recall.notice(sid), accesses=accesses)
 
     def _start_pause(self, sid: SessionId, core: LeaderCore) -> None:
         """Pace the next watch. A reply for each entry would cost a mount more than its own work."""
@@ -160,7 +174,15 @@ class WatchService:
     async def _confirmed_look(self, sid: SessionId, have: int, held: tuple[int, ...]) -> LookReply:
         """A `look` that the leader confirms itself."""
         reply = await self.tail(sid, have, 0.0, held, (), ((ROOT_INO, 0, LeaseNeed.FLUSH),))
-        return LookReply(*reply, leadership=None)
+        return LookReply(
+            seq=reply.seq,
+            entries=reply.entries,
+            reset=reply.reset,
+            leader=reply.leader,
+            lease=reply.lease,
+            notice=reply.notice,
+            leadership=None,
+        )
 
     async def acquire_oplocks(
         self,

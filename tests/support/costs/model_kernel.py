@@ -225,7 +225,9 @@ async def model_mount(world, name, volume, **options):
         ):
             caches = ModelCaches()
             transport = KernelTransport()
-            cache = KernelCache(fs, caches, store=caches.store, can_expire=caches.can_expire)
+            cache = KernelCache(
+                fs, caches, store=caches.store, can_expire=caches.can_expire, relatime=True
+            )
             operations = Operations(
                 fs,
                 cache,

@@ -38,8 +38,8 @@ def test_options_of_fstab_become_those_of_dfs(called):
     assert ends(mount_main, "v:/a", "/m", "-n", "-o", options) == 0
     (arguments,) = called
     assert arguments == [
-        "mount", "--exclusive", "--map-uid=1:2", "--map-uid=3:4", "--anon=5:6", "--noexec",
-        "--cluster=/c/cluster.json", "--source=v:/a", "--", "v:/a", "/m",
+        "mount", "--noatime", "--exclusive", "--map-uid=1:2", "--map-uid=3:4", "--anon=5:6",
+        "--noexec", "--cluster=/c/cluster.json", "--source=v:/a", "--", "v:/a", "/m",
     ]  # fmt: skip
 
 

@@ -11,7 +11,7 @@ An operation runs first, on the view. The inodes that it touched then decide wha
 | no lease                   | needs an ordinary fresh view | is validated by the leader |
 
 A change that crosses the border of an own write lease first returns that lease too. No validated
-commit therefore writes anything that a lease covers.
+commit therefore writes anything that a lease covers, except for access times under read leases.
 
 A lease also protects its *path*: a change of a directory's name or permissions first ends all
 leases below that directory. A holder can therefore resolve the path to its lease without a request.
@@ -40,6 +40,7 @@ from dfs.volume.grants.coverage import LeaseCoverage, ancestry, displaced_direct
 from dfs.volume.grants.leases import NO_ROOT, LeaseNeed
 from dfs.volume.grants.sharing import entries_added
 from dfs.volume.localtxn import LocalTxn, TrackedTxn
+from dfs.volume.records.access_times import only_sets_access_times
 from dfs.volume.trees.tree import Missing
 from dfs.volume.view import Txn
 
@@ -330,6 +331,8 @@ class LeaseGuard:
         if not (table.partitioned or self._subtrees.plans):
             return {}
         written = inodes_in(keys)
+        if only_sets_access_times(txn.effects):
+            return self._obstacles_to_reader(txn, written)
         touched = written | inodes_in([*txn.keys, *txn.groups])
         found: dict[Ino, Ino] = {}
         if table.partitioned:
@@ -349,6 +352,16 @@ class LeaseGuard:
             self._subtrees.note_demand(written or touched, wrote=bool(keys))
             self.shared.plan(txn)
         return found
+
+    def _obstacles_to_reader(self, txn: Txn, inos: set[Ino]) -> dict[Ino, Ino]:
+        """Access times pass all read leases, and are no reason to request a lease."""
+        table = self._lease_table
+        if not (table.partitioned and table.writers):
+            return {}
+        found = {
+            root: ino for ino in inos for root in self.roots(ino) or () if table.writer_at(root)
+        }
+        return found | dict.fromkeys(self.shared.obstacles(txn) if table.shared else (), 0)
 
     def _below_displaced(self, txn: Txn) -> dict[Ino, Ino]:
         """The roots of the leases whose path the transaction changes."""

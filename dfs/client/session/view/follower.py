@@ -1,7 +1,7 @@
 """Following the journal: what each entry means for the session, and skipping to newer trees."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import trio
@@ -19,6 +19,8 @@ from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.effects import OP
 from dfs.volume.gaps import is_gap
+from dfs.volume.grants.coverage import inodes_in
+from dfs.volume.records.access_times import only_sets_access_times
 from dfs.volume.records.entry_types import (
     CheckpointEntry,
     DataEntry,
@@ -215,7 +217,11 @@ class JournalFollower:
         state = self._state
         pending = self._state.pending
         foreign = False
+        accessed: list[bytes] = []
         for sid, number, results, effects in parts:
+            if sid != state.sid and only_sets_access_times(effects):
+                accessed += [effect[fx.KEY] for effect in effects]
+                continue
             if not state.exclusive:
                 state.planner.name_changes.note_commit(sid, effects, state.clock.monotonic())
             if sid != state.sid:
@@ -231,6 +237,12 @@ class JournalFollower:
                 commit = session_rpc.LastCommit(no=number, seq=state.view.seq, verdicts=results)
                 state.commit_in_view = state.nonce, commit
                 pending.recorder.transactions_applied(number, results)
+        if accessed:
+            only_read = set(accessed).difference(_keys_changed_by_writers(parts))
+            changed = [key for key in changed if key not in only_read]
+            inos = inodes_in(only_read)
+            for on_access in state.hooks.accessed:
+                on_access(inos)
         if changed and foreign:
             state.hooks.notify_changed(changed)
         elif changed:
@@ -284,3 +296,11 @@ class JournalFollower:
             for fn in hooks.closed:
                 fn(ended)
         self._note_leases(entry)
+
+
+def _keys_changed_by_writers(parts: Sequence[fx.DataPart]) -> Iterator[bytes]:
+    """The keys of those parts that do more than set access times."""
+    for _, _, _, effects in parts:
+        if not only_sets_access_times(effects):
+            for effect in effects:
+                yield from changed_keys(effect) if effect[OP] == fx.OMITTED else (effect[fx.KEY],)

@@ -4,8 +4,9 @@ import errno
 
 import pytest
 
-from dfs.client.data.atimes import DAY, AccessTimes
+from dfs.client.data.atimes import AccessTimes
 from dfs.errors import FsError
+from dfs.volume.records.access_times import DAY
 from tests.unit.client.support import filesystem, new_leader, write_file
 
 

@@ -12,7 +12,6 @@ import pyfuse3
 import pytest
 import trio
 
-from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller
 from dfs.client.posix import acl
 from dfs.errors import ConfigError, FsError, NoQuorum
@@ -145,7 +144,7 @@ async def test_an_open_file_does_not_need_its_access_time(monkeypatch):
     """The handle is there already: failing would leave it open for ever."""
     leader = new_leader()
     async with filesystem(leader) as fs:
-        operations = handlers(fs, RecordingInvalidator(), atimes=AccessTimes(fs.session))
+        operations = handlers(fs, RecordingInvalidator(), cache={"relatime": True})
         ino = await write_file(fs, 1, b"f", b"x")
 
         async def gone(_ino):

@@ -44,6 +44,7 @@ def requests_for(sid, seq):
         vol.request(watch_rpc.LOOK, sid=sid, have=seq, held=()),
         vol.request(watch_rpc.CLAIM, sid=sid, have=seq, held=(), serial=0, keys=(), confirm=False),
         vol.request(watch_rpc.OMIT, sid=sid),
+        vol.request(watch_rpc.ACCESSED, sid=sid, root=1, accesses=((1, 2, 1),)),
         vol.request(watch_rpc.PARTS, sid=sid, parts=((seq, sid),)),
         vol.request(session_rpc.HELD, sid=sid, seq=seq),
         vol.request_lease(sid),
