@@ -64,9 +64,10 @@ from dfs.client.registry import VolumeInfo, open_registry, open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.session.view.fixed import FixedSession
 from dfs.client.states import READING, State
+from dfs.client.volumes.links import VolumeLinks
 from dfs.cluster.forks import ANY_JOURNAL
 from dfs.cluster.map import ClusterMap
-from dfs.errors import Busy, DfsError, FsError
+from dfs.errors import Busy, DfsError, FsError, InUse
 from dfs.system.scratch import Scratch, ScratchSorter
 from dfs.volume.block import fs_type_of
 from dfs.volume.effects import DELETE_RANGE, PUT, Effect
@@ -77,6 +78,7 @@ from dfs.volume.fsck.salvage import LOST_CHUNK, RevertedFile
 from dfs.volume.fsck.shape import ShapeCheck
 from dfs.volume.trees.node import Missing
 from dfs.volume.view import Txn
+from dfs.wire.geo_report import MIRROR, SITE
 
 log = logging.getLogger(__name__)
 
@@ -233,6 +235,7 @@ async def fsck(
     *,
     all_copies: bool = False,
     repair: bool = False,
+    force: bool = False,
     deadline: float = DEADLINE,
     progress: Progress | None = None,
 ) -> Report:
@@ -240,16 +243,43 @@ async def fsck(
 
     With `all_copies`, fewer than N good replicas also count as a problem. Raises `VolumeNotFound`,
     `InUse` if another client writes during a repair, and `DfsError` if the volume is unreadable.
+    Without `force`, a repair that would change files at other sites or mirrors raises `InUse` too.
     """
     info = await open_volume_by_name(cluster, name)
     journals = (info.volume_id, SYSTEM_VOLUME, ANY_JOURNAL)
     forks = [fork for fork in await known_forks(cluster) if fork.volume in journals]
     # A repair would change one side of a fork before the operator has chosen.
-    job = _FsckJob(cluster, info, all_copies, repair and not forks, not forks, deadline, progress)
+    job = _FsckJob(
+        cluster,
+        info,
+        all_copies=all_copies,
+        repair=repair and not forks,
+        refusal="" if force else _refusal_at_link(info),
+        may_pin=not forks,
+        deadline=deadline,
+        progress=progress,
+    )
     report = await job.run()
     report.is_block_volume = bool(fs_type_of(info.params))
     report.problems[:0] = [("J1", fork.describe(cluster.get_map())) for fork in forks]
     return report
+
+
+def _refusal_at_link(info: VolumeInfo) -> str:
+    """Return why a repair must not drop or revert files, or "" if no other cluster follows."""
+    links = VolumeLinks.of(info.volume_id, info.params)
+    if links is None or not (followers := links.named(SITE) + links.named(MIRROR)):
+        return ""
+    rescue = "fail over to a mirror with `dfs mirror promote --force`"
+    if links.named(SITE):
+        rescue = "remove this site with `dfs site remove --force` and add it anew"
+    elif links.source:
+        rescue = "remove this mirror with `dfs mirror remove` and add it anew"
+    return (
+        f"the repair of volume {info.name} would delete, move or revert damaged files, and"
+        f" {', '.join(followers)} would do the same to intact ones: to keep those, {rescue};"
+        " otherwise use --force"
+    )
 
 
 class _CheckedState(NamedTuple):
@@ -269,6 +299,7 @@ class _FsckJob:
     info: VolumeInfo
     all_copies: bool
     repair: bool
+    refusal: str  # of a repair that changes files; "" allows it
     may_pin: bool
     deadline: float
     progress: Progress | None
@@ -285,6 +316,7 @@ class _FsckJob:
             self.cluster,
             self.info,
             repair=self.repair,
+            refusal=self.refusal,
             deadline=self.deadline,
             progress=self.progress,
         )
@@ -328,6 +360,8 @@ class _FsckJob:
                 state, planned = await self._examine(session, stack, report, plan=passes > 0)
                 if not planned.effects:
                     break
+                if self.refusal and planned.changes_files:
+                    raise InUse(self.refusal)
                 del state  # frees its scratch space
                 await self._commit(session, planned.effects)
                 report.repaired += planned.done

@@ -120,13 +120,13 @@ async def wait_until_received(
     def routes(report: GeoReport) -> list[tuple[str, str]]:
         origins = [name for name, role in report.roles().items() if all_sites and role == SITE]
         if links.source:
-            origins.append((_upstream(report) or [links.source])[-1])
+            origins.append((upstream_of(report) or [links.source])[-1])
         return [(name, links.site) for name in origins]
 
     await _wait(volumes, info, routes, None, timeout, progress)
 
 
-def _upstream(report: GeoReport) -> list[str]:
+def upstream_of(report: GeoReport) -> list[str]:
     """A mirror's source, the source of that one, and so on, as far as they are known."""
     chain = [report.site]
     for name in chain:
@@ -218,7 +218,7 @@ async def _wait(
             )
         return arrived(report)
     late = {name for route in {*routes(report)} - {*arrived(report)} for name in route}
-    chain = _upstream(report)
+    chain = upstream_of(report)
     reasons = [f"{n}: {report.errors[n]}" for n in sorted({*late, *chain}) if n in report.errors]
     reasons += [
         f"mirror {name} has not reported these changes either, so check its link"

@@ -102,8 +102,9 @@ class MirrorRole(VolumeRole):
                 volume = self._store.info.name
                 raise InvalidArgument(
                     "the mirror has a state that its source does not know, as if the source was"
-                    f" restored from an image. At the mirror, `dfs mirror promote {volume}` keeps"
-                    f" that state, and `dfs mirror demote {volume}` saves it and follows the source"
+                    f" restored from an image. At the mirror, `dfs mirror promote --force"
+                    f" {volume}` keeps that state, and `dfs mirror demote {volume}` saves it and"
+                    " follows the source"
                 )
 
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:

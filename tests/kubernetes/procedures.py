@@ -410,7 +410,7 @@ def fail_over_and_back(session):
     volume = claim.volume
     claim.stop_pods()
     session.dfs(f"mirror wait {volume}")
-    peer.shell(session, f"dfs mirror promote {volume}; echo busan | dfs put - {volume}:/note")
+    peer.shell(session, f"dfs mirror promote -f {volume}; echo busan | dfs put - {volume}:/note")
     session.dfs(f"mirror demote {volume}")
     peer.shell(session, f"dfs mirror wait {volume}; dfs mirror demote {volume}")
     session.dfs(f"mirror promote {volume}")

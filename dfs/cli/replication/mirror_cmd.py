@@ -10,6 +10,8 @@ from dfs.cli.common.registry import with_registry
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.replication import geo
+lazy from dfs.geo.failover import refuse_beside_source
+lazy from dfs.geo.peer_connection import connect_to_peer
 
 if TYPE_CHECKING:
     from dfs.client.registry import Registry
@@ -83,12 +85,18 @@ def wait(cluster_path: str | None, timeout: float, volume: str) -> JsonObject:
 @mirror.command()
 @cluster_option
 @json_result
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Do not ask the source. If it is writable, the two volumes diverge until you demote one.",
+)
 @geo.volume_argument
-def promote(cluster_path: str | None, volume: str) -> JsonObject:
+def promote(cluster_path: str | None, volume: str, force: bool = False) -> JsonObject:
     """Fail over: make this cluster's mirror writable.
 
-    The source need not be reachable. The command cannot stop programs there, so stop them
-    yourself if the source is still running.
+    The command refuses while the source is reachable and writable, so demote a running source
+    first. It cannot stop the programs of a source that is only cut off.
     """
     from dfs.geo import linking
     from dfs.geo.control import own_error
@@ -97,6 +105,8 @@ def promote(cluster_path: str | None, volume: str) -> JsonObject:
     async def work(volumes: "Registry") -> tuple[bool, str, int | None]:
         info = await volumes.find(volume)
         paused = require_links(info).paused
+        if not force:
+            await refuse_beside_source(volumes, volume, connect_to_peer)
         error = await own_error(volumes, info)
         return paused, error, await linking.promote(volumes, volume)
 

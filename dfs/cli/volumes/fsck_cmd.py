@@ -31,6 +31,12 @@ from dfs.errors import DfsError
 @click.option(
     "--repair", is_flag=True, help="Repair what can be repaired. Needs exclusive write access."
 )
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="With --repair, drop or revert damaged files even if sites or mirrors then do so too.",
+)
 @click.option("--lost", is_flag=True, help="Only list the files with data that no chunkserver has.")
 @click.argument("volume", required=False, shell_complete=volume_names)
 @click.pass_context
@@ -40,6 +46,7 @@ def fsck(
     as_json: bool,
     all_copies: bool,
     repair: bool,
+    force: bool,
     lost: bool,
     volume: str | None,
 ) -> None:
@@ -79,6 +86,8 @@ def fsck(
     from dfs.client import fsck as checker
     from dfs.client.diagnosis import known_forks, reached
 
+    if force and not repair:
+        raise click.UsageError("--force needs --repair")
     if lost:
         if repair or all_copies:
             raise click.UsageError("--lost cannot be used with --repair or --all-copies")
@@ -93,7 +102,12 @@ def fsck(
                     await volumes.find(volume)
                 with ProgressLine(f"checking {volume}") as line:
                     return await checker.fsck(
-                        cluster, volume, all_copies=all_copies, repair=repair, progress=line.update
+                        cluster,
+                        volume,
+                        all_copies=all_copies,
+                        repair=repair,
+                        force=force,
+                        progress=line.update,
                     )
             except DfsError:  # a fork may be the cause: its sides form no quorum together
                 for fork in await known_forks(cluster):

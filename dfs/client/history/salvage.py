@@ -105,12 +105,14 @@ async def salvage_and_check(
     deadline: float = DEADLINE,
     progress: Progress | None = None,
     load: bool = False,
+    refusal: str = "",
 ) -> tuple[SalvageResult, VolumeChecker] | None:
     """Rebuild a volume whose current tree has lost nodes. Return None if it has lost none.
 
     The checker has read the salvaged state. Only with `load` does the result contain its items.
     `repair` installs the result. Raises `InUse` if the volume is open elsewhere, `NoQuorum` if an
-    unresponsive replica may have a lost node, and `Corrupt` if nothing is left.
+    unresponsive replica may have a lost node, and `Corrupt` if nothing is left. With a `refusal`,
+    a repair that cannot rebuild the nodes exactly changes nothing, and raises that as `InUse`.
     """
     nodes = _Holes()
     async with (
@@ -119,7 +121,7 @@ async def salvage_and_check(
     ):
         with Scratch() as scratch:
             job = _Job(volumes, info, session, nodes, scratch, progress)
-            return await job.run(repair=repair, load=load)
+            return await job.run(repair=repair, load=load, refusal=refusal)
 
 
 class _Holes(NodeCache):
@@ -192,7 +194,9 @@ class _Job:
         self._blobs = volumes.cluster.blobs
         self._progress = progress
 
-    async def run(self, *, repair: bool, load: bool) -> tuple[SalvageResult, VolumeChecker] | None:
+    async def run(
+        self, *, repair: bool, load: bool, refusal: str
+    ) -> tuple[SalvageResult, VolumeChecker] | None:
         session = self._session
         salt = self._session.params["salt"]
         while True:
@@ -219,6 +223,8 @@ class _Job:
         await session.refresh()  # a heartbeat, because the computation takes a while
         now = self._volumes.cluster.clock.time_ns()
         exact = not job.gaps
+        if repair and refusal and not exact:
+            raise InUse(refusal)
         if not exact and EVERYTHING in fills[-1].spans and not fills[-1].time:
             raise Corrupt(
                 f"the tree of volume {self._info.name} is lost on all replicas, and the volume has"

@@ -110,12 +110,13 @@ class SimulatedSite:
             self._network.endpoint(name)  # It cannot close its sessions.
             scope.cancel()
 
-    async def _work(self, name: str, scope: trio.CancelScope) -> None:
-        @contextlib.asynccontextmanager
-        async def connect(credential: bytes) -> AsyncIterator[Cluster]:
-            yield self._sites[credential.decode()].world.connect(f"{_REMOTE}{self.name} {name}")
+    @contextlib.asynccontextmanager
+    async def connect_to_peer(self, name: str, credential: bytes) -> AsyncIterator[Cluster]:
+        """Connect the process `name` of this site to the site that has issued the credential."""
+        yield self._sites[credential.decode()].world.connect(f"{_REMOTE}{self.name} {name}")
 
-        access = ClusterAccess(connect, chunk_client)
+    async def _work(self, name: str, scope: trio.CancelScope) -> None:
+        access = ClusterAccess(partial(self.connect_to_peer, name), chunk_client)
         host = self.world.map.address(METADATA, 1)
         with scope:
             while not scope.cancel_called:

@@ -51,6 +51,11 @@ class RepairPlan:
     effects: list[Effect] = field(default_factory=list)
     done: list[tuple[str, str]] = field(default_factory=list)
 
+    @property
+    def changes_files(self) -> bool:
+        """Whether it drops items or changes the directory tree, instead of correcting counts."""
+        return any(invariant != "V2" for invariant, _ in self.done)
+
 
 def plan(
     content: Iterable[tuple[bytes, bytes]], salt: bytes, now: int, mint: Callable[[], int]

@@ -113,7 +113,7 @@ LINKS = [
     ("mirror pause", "m", r'"name": "m".*"paused": true'),
     ("mirror resume", "m", r'"name": "m".*"paused": false'),
     ("mirror wait", "m", None),
-    ("peer mirror promote", "m", r'"name": "m".*"geo"'),
+    ("peer mirror promote", "m --force", r'"name": "m".*"geo"'),
     ("mirror demote", "m", r'"name": "m".*"busan": \["source"'),
     ("mirror remove", "m busan", r'"volume.set".*"name": "m"(?!.*busan)'),
     ("volume create", "s", None),

@@ -115,8 +115,8 @@ def test_replication_commands_print_the_documented_fields(seoul, busan, kind):
     output = with_progress(seoul, "1 transfers complete", kind, "wait", kind, "--json")
     assert json.loads(output) == {"volume": kind, "peers": ["busan"]}
     if kind == "mirror":
-        result(busan, "mirror promote", kind)
         result(seoul, "mirror demote", kind)
+        result(busan, "mirror promote", kind)
     else:
         result(seoul, "site link", kind, "--with", busan.dir)
     assert result(seoul, f"{kind} remove", kind, "busan")["peer"] == "busan"

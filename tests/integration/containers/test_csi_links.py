@@ -120,8 +120,8 @@ def test_an_encrypted_database_fails_over(pair):
     pod.end()
     seoul.cluster.dfs("mirror", "wait", "--timeout", "60s", "shop.db")
     assert "mirror promote" in refused_stage(busan, "FAILED_PRECONDITION", "shop.db")
-    busan.cluster.dfs("mirror", "promote", "shop.db")
     seoul.cluster.dfs("mirror", "demote", "shop.db")
+    busan.cluster.dfs("mirror", "promote", "shop.db")
     assert seoul("CreateVolume", **request).volume == volume
     seoul.delete(volume.volume_id)
     assert "an earlier claim" in seoul.refused("ALREADY_EXISTS", "CreateVolume", **request)
@@ -140,7 +140,7 @@ def test_a_block_claim_fails_over(pair):
     (pod.publish() / "table").write_text("rows")
     pod.unpublish()  # The file system stays mounted, so the mirror gets a dirty journal.
     seoul.cluster.dfs("mirror", "wait", "--timeout", "60s", "shop.disk")
-    busan.cluster.dfs("mirror", "promote", "shop.disk")
+    busan.cluster.dfs("mirror", "promote", "--force", "shop.disk")
     pod.unstage()
     pod = Pod(busan, "shop.disk", "disk", ext4).stage()
     assert (pod.publish() / "table").read_text() == "rows"

@@ -38,7 +38,8 @@ def test_a_change_travels_to_a_site_and_on_to_its_mirror(seoul, busan):
         busan.wait("mirror", volume)
         assert seoul.read("spare") == files | {"note": b"from Busan"}
         assert "read-only mirror of busan" in seoul.refused("rm", "spare:/note")
-        seoul.dfs("mirror", "promote", "spare")
+        assert "source busan is running and writable" in seoul.refused("mirror", "promote", "spare")
+        seoul.dfs("mirror", "promote", "--force", "spare")
         seoul.dfs("rm", "spare:/note")
         seoul.dfs("mirror", "remove", "spare")
         busan.dfs("mirror", "remove", volume)

@@ -204,7 +204,7 @@ def test_a_mirror_stops_if_its_source_is_restored(seoul, busan, tmp_path, choice
         assert busan.read(volume) == files[busan]
         source, mirror = (seoul, busan) if choice == "follow" else (busan, seoul)
         if source is busan:
-            busan.dfs("mirror", "promote", volume)
+            busan.dfs("mirror", "promote", "--force", volume)
         mirror.dfs("mirror", "demote", volume)
         assert_converges("mirror", source, mirror, volume, files[source])
         assert mirror.read(volume, at=mirror.saved_snapshot(volume)) == files[mirror]

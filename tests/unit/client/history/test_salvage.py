@@ -11,7 +11,7 @@ import contextlib
 import errno
 from collections import namedtuple
 from random import Random
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -26,6 +26,7 @@ from dfs.client.history.versions import history_of
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.session.view.backlog import read_backlog
 from dfs.client.snapshots import list_snapshots
+from dfs.client.volumes.links import VolumeLinks
 from dfs.cluster.map import METADATA
 from dfs.errors import Corrupt, DfsError, FsError, InUse
 from dfs.metadata.gc.cycle import GcCycle
@@ -34,6 +35,7 @@ from dfs.volume import extents, items
 from dfs.volume.effects import DELETE_RANGE
 from dfs.volume.trees import tree
 from dfs.volume.trees.nodecache import NodeCache
+from dfs.wire.geo_report import SITE
 from tests.support.plugins.tiers import tiered
 from tests.unit.client.history.support import past
 
@@ -138,7 +140,7 @@ async def test_changes_of_the_last_checkpoint_are_recovered_exactly():
 
 
 @pytest.mark.full
-async def test_items_missing_from_the_journal_come_from_the_newest_restore_point():
+async def test_items_missing_from_the_journal_come_from_the_newest_restore_point(monkeypatch):
     async with past() as p:
         async with p.open() as v:
             await v.mkdir("d")
@@ -166,6 +168,11 @@ async def test_items_missing_from_the_journal_come_from_the_newest_restore_point
         paths = {older.path.removeprefix("/") for older in found.older}
         assert paths == {path for path in before if before[path].ino in inside}
         assert {older.time for older in found.older} == {state.time}
+        with monkeypatch.context() as patch:
+            links = VolumeLinks("", "here", "group", {"there": (SITE, "")})
+            patch.setattr("dfs.client.fsck.VolumeLinks", Mock(of=lambda *_: links))
+            with pytest.raises(InUse, match="there would do the same"):
+                await fsck(p.cluster, "v", repair=True)
         async with p.open(mode="ro"):
             with pytest.raises(InUse):
                 await fsck(p.cluster, "v", repair=True)
