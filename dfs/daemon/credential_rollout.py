@@ -66,7 +66,9 @@ def handlers(disk: Disk, rpc: Rpc) -> dict[str, Handler]:
         _ctx: RequestContext, request: auth_rpc.AuthOutdatedRequest, _data: memoryview
     ) -> Answer[auth_rpc.AuthPeersReply]:
         new = PeerIdentity(request.kind, request.name)
-        names = rpc.disconnect_outdated(new) if isinstance(rpc, RpcEndpoint) else ()
+        names: set[str] = set()
+        if isinstance(rpc, RpcEndpoint):
+            names = rpc.outdated(new) if request.only_list else rpc.disconnect_outdated(new)
         return auth_rpc.AuthPeersReply(peers=tuple(sorted(names))), b""
 
     def strict(_ctx: RequestContext, _request: tuple[()], _data: memoryview) -> Answer[tuple[()]]:

@@ -338,6 +338,10 @@ class RpcEndpoint:
         """The remote peers that are connected without a credential."""
         return {str(session) for server in self._servers for session in server.plain}
 
+    def outdated(self, new: PeerIdentity) -> set[str]:
+        """Name the clients with a valid credential that `new` replaces."""
+        return {str(session) for server in self._servers for session in server.outdated(new)}
+
     def disconnect_outdated(self, new: PeerIdentity) -> set[str]:
         """Disconnect the clients with a valid credential that `new` replaces, and name them."""
         return {name for server in self._servers for name in server.disconnect_outdated(new)}

@@ -179,14 +179,20 @@ class RpcServer:
         """The users that are connected, as NAME/ID."""
         return {peer.name for peer in self._certified.values() if peer.kind == USER}
 
+    def outdated(self, new: PeerIdentity) -> list[_ServerConnection]:
+        """The connections with a valid credential that `new` replaces."""
+        return [
+            session
+            for session, peer in self._certified.items()
+            if peer.is_replaced_by(new) and not session.is_revoked
+        ]
+
     def disconnect_outdated(self, new: PeerIdentity) -> set[str]:
         """Disconnect the clients with a valid credential that `new` replaces, and name them."""
-        names = set()
-        for session, peer in list(self._certified.items()):
-            if peer.is_replaced_by(new) and not session.is_revoked:
-                names.add(str(session))
-                session.request_reconnect()
-        return names
+        sessions = self.outdated(new)
+        for session in sessions:
+            session.request_reconnect()
+        return {*map(str, sessions)}
 
     def review(self) -> None:
         """Authorize all connected peers again, after a change of the map or of grants."""

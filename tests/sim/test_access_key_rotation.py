@@ -49,9 +49,7 @@ def s3_gateway(world):
 @pytest.fixture(autouse=True)
 def no_outdated_connections(monkeypatch):
     """The simulator has no certificates."""
-    monkeypatch.setattr(
-        outdated_clients, "_disconnect_outdated", mock.AsyncMock(return_value=set())
-    )
+    monkeypatch.setattr(outdated_clients, "_outdated", mock.AsyncMock(return_value=set()))
 
 
 def test_the_first_use_is_recorded_before_a_restart_of_the_gateway_can_lose_it():
@@ -94,5 +92,29 @@ def test_a_rotation_is_not_finished_while_an_old_key_is_in_use(gateway, removes)
         assert [key for key, state in (await store.list("app")).items() if state == "active"] == [
             new
         ]
+
+    play(story)
+
+
+@pytest.mark.parametrize("gateway", [s3_gateway, kv_gateway])
+def test_a_plain_rotation_is_refused_while_a_key_is_in_use(gateway):
+    async def story(scene):
+        request = gateway(scene.world)
+        await KV(scene.operator, space=CLUSTER_SPACE).put(b"user/app", GRANTS.encode())
+        store = AccessKeyStore(scene.operator)
+        first, second = await store.add("app"), await store.add("app")
+        await outdated_clients.refuse_user_in_use(scene.operator, "app", 20)
+        for key in (first, second):
+            await request(key)
+            await trio.sleep(1)
+            with pytest.raises(InUse, match=f"cut off .*{key.id}.* --keep-old.* --force"):
+                await UserAdmin(scene.operator, 20).rotate_if_unused("app")
+        await trio.sleep(30)
+        await request(first)
+        await trio.sleep(QUIET_TIME - 10)
+        with pytest.raises(InUse, match=f"cut off access key {first.id} from 10.0.0.7:"):
+            await outdated_clients.refuse_user_in_use(scene.operator, "app", 20)
+        await trio.sleep(20)
+        await outdated_clients.refuse_user_in_use(scene.operator, "app", 20)
 
     play(story)

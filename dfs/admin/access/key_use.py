@@ -1,7 +1,7 @@
-"""The use of access keys that the end of a planned rotation would revoke.
+"""The use of access keys, which a rotation must not revoke unnoticed.
 
-Only gateways see the requests of an access key. While a user's rotation is unfinished, they record
-the latest use of each older key in the KV entry `access-key-use/ID`, as (time in ns, address).
+Only gateways see the requests of an access key. They record the latest use of each key in the KV
+entry `access-key-use/ID`, as (time in ns, address).
 """
 
 import logging
@@ -21,7 +21,7 @@ from dfs.errors import DfsError
 
 log = logging.getLogger(__name__)
 
-RECORD_INTERVAL = 10.0  # seconds between a gateway's writes for one key
+RECORD_INTERVAL = 60.0  # seconds between a gateway's writes for one key
 # Seconds after its last use for which a key is in use. Unlike a mount, an HTTP client is silent
 # between its jobs.
 QUIET_TIME = 300.0
@@ -36,8 +36,7 @@ class _KeyUse(NamedTuple):
 class KeyUseRecorder:
     """Records the uses that one gateway sees, without delaying its requests.
 
-    The grants that admit a request may be older than a rotation. The recorder therefore remembers
-    each use for `QUIET_TIME`, and reads the grants of its user itself.
+    The first use of a key is written at once, and later ones once per `RECORD_INTERVAL`.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -45,42 +44,41 @@ class KeyUseRecorder:
         self._kv = KV(cluster, space=CLUSTER_SPACE)
         self._store = AccessKeyStore(cluster)
         self._unrecorded: dict[str, _KeyUse] = {}  # the latest, by key ID
+        self._resting: dict[str, float] = {}  # key ID -> trio's time until which no write follows
         self._noted = trio.Event()
 
     def note(self, key: AccessKey, peer: str) -> None:
         """Note an authenticated request."""
         self._unrecorded[key.id] = _KeyUse(key, peer, trio.current_time())
-        self._noted.set()
+        if key.id not in self._resting:
+            self._noted.set()
 
     async def run(self) -> None:
-        """Write the noted uses of outdated keys, until cancelled."""
+        """Write the noted uses, until cancelled."""
         while True:
-            if not self._unrecorded:
-                self._noted = trio.Event()
-                await self._noted.wait()
-            oldest = trio.current_time() - QUIET_TIME
-            self._unrecorded = {i: use for i, use in self._unrecorded.items() if use.time > oldest}
-            for user in sorted({use.key.user for use in self._unrecorded.values()}):
+            self._noted = trio.Event()
+            now = trio.current_time()
+            self._resting = {key_id: end for key_id, end in self._resting.items() if end > now}
+            for key_id in sorted(self._unrecorded.keys() - self._resting.keys()):
+                use = self._unrecorded.pop(key_id)
+                self._resting[key_id] = trio.current_time() + RECORD_INTERVAL
                 try:
-                    await self._record_if_rotating(user)
+                    await self._record(use)
                 except DfsError as e:
-                    log.warning("cannot record the use of the access keys of %s yet: %s", user, e)
-            await trio.sleep(RECORD_INTERVAL)
+                    log.warning("cannot record the use of access key %s yet: %s", key_id, e)
+                    if use.time > now - QUIET_TIME:
+                        self._unrecorded.setdefault(key_id, use)
+            with trio.move_on_at(min(self._resting.values(), default=inf)):
+                await self._noted.wait()
 
-    async def _record_if_rotating(self, user: str) -> None:
-        grants = await self._store.grants(user)
-        if grants is None or not grants.rotating:
+    async def _record(self, use: _KeyUse) -> None:
+        if await self._store.find(use.key.id) is None:  # Nothing would delete its entry again.
             return
-        for use in [*self._unrecorded.values()]:
-            key = use.key
-            if key.user == user and key.credential != grants.successor:
-                entry = await self._kv.get(USE_PREFIX + key.id.encode())
-                age = int((trio.current_time() - use.time) * 10**9)
-                used = await cluster_now(self._cluster) - age, use.peer
-                latest = max([used, *map(unpack, entry.values)])  # Another gateway's may be later.
-                await self._kv.put(entry.key, pack(latest), context=entry.context)
-                if self._unrecorded.get(key.id) is use:
-                    del self._unrecorded[key.id]
+        entry = await self._kv.get(USE_PREFIX + use.key.id.encode())
+        age = int((trio.current_time() - use.time) * 10**9)
+        used = await cluster_now(self._cluster) - age, use.peer
+        latest = max([used, *map(unpack, entry.values)])  # Another gateway's may be later.
+        await self._kv.put(entry.key, pack(latest), context=entry.context)
 
 
 async def keys_in_use(cluster: Cluster, keys: list[AccessKey], timeout: float) -> set[str]:

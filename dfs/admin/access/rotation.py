@@ -10,6 +10,7 @@ their own certificates.
 In a planned rotation, `finish_rotation` does step 3 later, when no client has an old one any more.
 """
 
+import logging
 import os
 import secrets
 from collections.abc import Iterable
@@ -18,16 +19,24 @@ from pathlib import Path
 import trio
 
 from dfs.admin.access.node_credentials import NodeCredentials, subject_of
-from dfs.admin.access.outdated_clients import wait_for_clients
+from dfs.admin.access.outdated_clients import (
+    refuse_operator_in_use,
+    returning_clients,
+    wait_for_clients,
+)
 from dfs.admin.access.users import new_operator_credential, portable_credential_file
 from dfs.admin.membership.members import membership
-from dfs.auth.credentials import OPERATOR
+from dfs.auth.credentials import OPERATOR, PeerIdentity
+from dfs.base.formatting import printable
 from dfs.base.hashing import digest
 from dfs.client.connect import ClusterRef
 from dfs.disk.sharedfile import replace_file
-from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
+from dfs.errors import ConfigError, DfsError, Forbidden, InUse, StaleEpoch, Unreachable
+from dfs.mounts.mount_users import summarize
 from dfs.system import inputs
 from dfs.system.usertext import read_pem, split_pem
+
+log = logging.getLogger(__name__)
 
 NOTE = "operator credential rotated"
 PROPAGATION_TIMEOUT = 30.0  # seconds for the nodes to learn of the new credential
@@ -36,11 +45,13 @@ _ID_SIZE, _MARK_SIZE = 16, 4  # bytes
 
 
 async def rotate(
-    file: Path, output: Path | None, timeout: float, *, keep_old: bool = False
+    file: Path, output: Path | None, timeout: float, *, keep_old: bool = False, force: bool = False
 ) -> list[Path]:
     """Do all three steps; returns the files that have the new one.  Raises `DfsError`, `OSError`.
 
     `output`: also write it there, as a file that works on any machine. `keep_old` omits step 3.
+    Without it or `force`, step 3 is never done while a connected client needs the old credential,
+    and `InUse` is raised instead.
     """
     own = _own(file)
     if own is not None and not os.access(own.parent, os.W_OK):  # in a container, for example
@@ -59,6 +70,10 @@ async def rotate(
         known = await members.newest()
         new = _mark_of(known.operators) + secrets.token_bytes(_ID_SIZE - _MARK_SIZE)
         made = await new_operator_credential(cluster, new, timeout)
+        identity = subject_of(NodeCredentials(made, b""))
+        has_local_clients = not (keep_old or force) and await refuse_operator_in_use(
+            cluster, identity, timeout, replaces_file=own is not None
+        )
         while True:
             try:
                 await members.propose(known.with_operators({*known.operators, new}), NOTE)
@@ -73,9 +88,30 @@ async def rotate(
         before, _ = split_pem(inputs.read_file(own, inputs.PEM_FILE), own)
         replace_file(own, (before and before + b"\n") + made, secret=True)
         written.append(own)
+    if has_local_clients and (clients := await _clients_of_copies(file, identity, timeout)):
+        raise InUse(
+            f"{own} has a new credential, but the old one stays valid, because"
+            f" {printable(summarize(sorted(clients)))} would be cut off: distribute the new file"
+            f" and run `dfs cluster credential finish {output or file}`, or rotate with --force if"
+            " the credential has leaked"
+        )
     if not keep_old:
         await _finish(output or file, new, timeout)
     return written
+
+
+async def _clients_of_copies(file: Path, new: PeerIdentity, timeout: float) -> set[str]:
+    """Return the clients that do not pick up the new credential of `file`."""
+    log.info("checking that the clients on this machine get the new credential")
+    give_up = trio.current_time() + PROPAGATION_TIMEOUT
+    while True:
+        try:
+            async with membership(file, timeout) as (cluster, _):
+                return await returning_clients(cluster, new, timeout)
+        except Forbidden:  # the nodes may lack the new map
+            if trio.current_time() >= give_up:
+                raise
+        await trio.sleep(_POLL)
 
 
 async def finish_rotation(file: Path, wait: float, timeout: float) -> None:

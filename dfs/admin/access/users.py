@@ -19,7 +19,7 @@ from pathlib import Path
 
 import trio
 
-from dfs.admin.access.outdated_clients import require_support, wait_for_clients
+from dfs.admin.access.outdated_clients import refuse_user_in_use, require_support, wait_for_clients
 from dfs.admin.restore_marks import prevent_revival
 from dfs.auth.authority import new_key
 from dfs.auth.credentials import USER, PeerIdentity
@@ -115,6 +115,12 @@ class UserAdmin:
 
         await self._change(name, change)
         return file
+
+    async def rotate_if_unused(self, name: str) -> bytes:
+        """Like `rotate`, but raise `InUse` instead of cutting off the user's running clients."""
+        _key(name)
+        await refuse_user_in_use(self._cluster, name, self._timeout)
+        return await self.rotate(name)
 
     async def begin_rotation(self, name: str) -> bytes:
         """Return a file with a second credential for a user. A repetition keeps that one valid."""

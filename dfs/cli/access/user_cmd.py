@@ -10,7 +10,11 @@ import click
 
 from dfs.base.formatting import count, local_time
 from dfs.cli.access import access_key_cmd
-from dfs.cli.access.rotation_options import wait_for_clients_option
+from dfs.cli.access.rotation_options import (
+    check_rotation_options,
+    force_rotation_option,
+    wait_for_clients_option,
+)
 from dfs.cli.common.completion import user_names, volume_grants, volume_names
 from dfs.cli.common.invocation import (
     JsonObject,
@@ -388,23 +392,31 @@ def _revoke(
 @click.option(
     "--keep-old",
     is_flag=True,
-    help="Keep the old credential valid until `dfs user finish`. Omit this if it has leaked.",
+    help="Keep the old credential valid until `dfs user finish`.",
 )
+@force_rotation_option
 @_NAME
-def rotate(cluster_path: str | None, output: Path | None, keep_old: bool, name: str) -> JsonObject:
+def rotate(
+    cluster_path: str | None, output: Path | None, keep_old: bool, force: bool, name: str
+) -> JsonObject:
     """Issue a new credential file and revoke the old one.
 
     The user keeps all grants. The access keys of the user (`dfs user key`) are revoked too.
+    Without --keep-old or --force, the command refuses while clients are connected as the user, or
+    have used one of these keys in the last 5 minutes.
     """
     from dfs.auth.grants import check_name
 
+    async def work(users: "UserAdmin") -> bytes:
+        if keep_old:
+            return await users.begin_rotation(name)
+        return await (users.rotate(name) if force else users.rotate_if_unused(name))
+
+    check_rotation_options(keep_old=keep_old, force=force)
     path = output or Path(f"{name}.dfs")
     check_name(name)
     _check_writable(path)
-    made = _admin(
-        cluster_path, lambda users: users.begin_rotation(name) if keep_old else users.rotate(name)
-    )
-    _write(path, made)
+    _write(path, _admin(cluster_path, work))
     return {"name": name, "file": str(path)}
 
 
@@ -435,7 +447,7 @@ def reissue(cluster_path: str | None, output: Path | None, name: str) -> JsonObj
     """Write another credential file, and revoke nothing.
 
     Use it after a cluster was restored or its addresses have changed. The user's access keys stay
-    valid. If a file has leaked, use `dfs user rotate` instead.
+    valid. If a file has leaked, use `dfs user rotate --force` instead.
     """
     from dfs.auth.grants import check_name
 

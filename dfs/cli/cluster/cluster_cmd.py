@@ -11,7 +11,11 @@ from click.core import ParameterSource
 
 from dfs.base.durations import format_duration
 from dfs.base.formatting import count
-from dfs.cli.access.rotation_options import wait_for_clients_option
+from dfs.cli.access.rotation_options import (
+    check_rotation_options,
+    force_rotation_option,
+    wait_for_clients_option,
+)
 from dfs.cli.cluster.erasure_cmd import erasure
 from dfs.cli.cluster.membership_cmd import copies, node
 from dfs.cli.cluster.recover_cmd import recover
@@ -340,20 +344,26 @@ def credential() -> None:
 @click.option(
     "--keep-old",
     is_flag=True,
-    help="Keep the old credential valid until `dfs cluster credential finish`. Omit this option if "
-    "it has leaked.",
+    help="Keep the old credential valid until `dfs cluster credential finish`.",
 )
-def rotate(cluster_path: str | None, output: Path | None, keep_old: bool) -> JsonObject:
+@force_rotation_option
+def rotate(
+    cluster_path: str | None, output: Path | None, keep_old: bool, force: bool
+) -> JsonObject:
     """Replace the operator credential and revoke the old one.
 
     All copies of the old credential stop working. The cluster stays available, and programs
-    that use the replaced file keep running. The credentials of daemons and users do not change;
-    `dfs user rotate` replaces that of a user.
+    that use the replaced file keep running. Without --keep-old or --force, the command revokes
+    nothing while a connected client uses another copy.
+
+    The credentials of daemons and users do not change; `dfs user rotate` replaces that of a user.
     """
     from dfs.admin.access.rotation import rotate as replace
 
+    check_rotation_options(keep_old=keep_old, force=force)
     file = cluster_file(cluster_path)
-    written = run_async(partial(replace, keep_old=keep_old), file, output, quorum_timeout())
+    work = partial(replace, keep_old=keep_old, force=force)
+    written = run_async(work, file, output, quorum_timeout())
     fate = "are revoked"
     if keep_old:
         fate = f"stay valid until you run `dfs cluster credential finish {output or file}`"

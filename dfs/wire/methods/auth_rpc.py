@@ -3,7 +3,7 @@
 from typing import Annotated, NamedTuple
 
 from dfs.wire.arguments import text
-from dfs.wire.fields import Bytes, Id, Seconds
+from dfs.wire.fields import Bytes, Flag, Id, Seconds
 from dfs.wire.message_format import NO_FIELDS
 from dfs.wire.method import ANYBODY, NODE, OPERATOR, STRANGER, Method, Permission
 
@@ -108,6 +108,7 @@ PLAIN = Method(
 class AuthOutdatedRequest(NamedTuple):
     kind: Annotated[str, text(200)]
     name: Annotated[str, text(200)]
+    only_list: Flag | None = None
 
 
 OUTDATED = Method(
@@ -117,8 +118,8 @@ OUTDATED = Method(
     senders=OPERATOR,
     repeatable=True,
     about="Lists and disconnects the peers that have another valid credential of this operator or"
-    " user identity. They read their credential files again when they reconnect. Chunkservers"
-    " serve it too.",
+    " user identity. They read their credential files again when they reconnect. With"
+    " `only_list`, they stay connected. Chunkservers serve it too.",
 )
 
 

@@ -313,11 +313,13 @@ def test_a_dashboard_that_starts_during_an_outage_follows_later_changes(tmp_path
     try:
         with DashboardServer(cluster.init()) as server:
             assert "No node answers" in server.http.get("/").text
-            cluster.up().dfs("cluster", "credential", "rotate", "--output", tmp_path / "old.dfs")
+            cluster.up().dfs(
+                "cluster", "credential", "rotate", "-f", "--output", tmp_path / "old.dfs"
+            )
             wait_until(lambda: "NO_QUORUM" not in server.codes(), TIMEOUT)
             operator = server.client(server.link(tmp_path / "old.dfs"))
             assert operator.get("/nodes").status_code == 200
-            cluster.dfs("cluster", "credential", "rotate", "--output", tmp_path / "new.dfs")
+            cluster.dfs("cluster", "credential", "rotate", "-f", "--output", tmp_path / "new.dfs")
             wait_until(lambda: operator.get("/nodes").status_code == 401, TIMEOUT)
     finally:
         cluster.destroy()

@@ -318,6 +318,7 @@ def test_a_planned_rotation_revokes_the_old_credential_after_its_last_user(machi
     writer = Writer(where / "rotation")
     writer.start()
     try:
+        assert laptop.address in first.refused("cluster", "credential", "rotate")
         first.dfs("cluster", "credential", "rotate", "--keep-old", "--output", new)
         assert "newest" in first.refused("cluster", "credential", "finish", old)
         finish = "cluster", "credential", "finish", "--wait", "0", new

@@ -205,7 +205,7 @@ def test_an_idle_device_waits_for_a_rotated_credential(driver, tmp_path):
         pool = held.enter_context(ThreadPoolExecutor())
         page.write(data)
         write(0)
-        renewed = secrets("rotate", "alice")
+        renewed = secrets("rotate", "--force", "alice")
         wait_until(lambda: "denied" in pod.status().problem, TIMEOUT)
         requests = [pool.submit(os.preadv, device, [page], 0), pool.submit(write, len(data))]
         wait(requests, timeout=3)

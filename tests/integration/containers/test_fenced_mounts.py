@@ -247,7 +247,7 @@ def test_a_refused_mount_is_reported_until_kubelet_brings_its_new_credential(dri
     cluster.dfs("user", "add", "carol", "--grant", "hers:rw", "--output", file)
     pod = Pod(driver, volume, "web", SHARED, secrets={"credential": file.read_text()})
     container = start(pod.stage().publish())
-    cluster.dfs("user", "rotate", "carol", "--output", file)
+    cluster.dfs("user", "rotate", "--force", "carol", "--output", file)
     wait_until(lambda: broken(driver) == {container.pid}, 120, driver.mounts.log)
     named = f"mount of process {container.pid} "
     wait_until(lambda: named in cluster.dfs("health", "--json", check=False).stdout, interval=2)

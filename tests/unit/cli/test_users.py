@@ -35,6 +35,7 @@ def cluster(monkeypatch, tmp_path):
     async def volume_ids(_self):
         return {b"vvvv", b"wwww"}
 
+    monkeypatch.setattr(user_admin, "refuse_user_in_use", AsyncMock())  # It has no clients.
     monkeypatch.setattr(UserAdmin, "_volumes", volumes)
     monkeypatch.setattr(UserAdmin, "volume_ids", volume_ids)
     return made
