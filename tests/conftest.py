@@ -45,6 +45,9 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 # A test that selects no cluster must not reach the developer's current context.
 os.environ["DFS_CONTEXT_DIR"] = os.devnull
 
+# A timer would race with the runs of a test, and outlast it.
+os.environ["DFS_BACKUP_TIMER"] = "0"
+
 # The programs from conda-forge take precedence over the machine's older ones.
 os.environ["PATH"] = f"{CONDA_LINKS}:{os.environ['PATH']}"
 

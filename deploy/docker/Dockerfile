@@ -49,7 +49,8 @@ FROM system
 RUN ln -s /opt/dfs/bin/mount.dfs /opt/dfs/bin/umount.fuse.dfs /sbin/ \
  && useradd --uid 7400 --create-home --home-dir /var/lib/dfs dfs
 COPY --from=dependencies /opt/dfs /opt/dfs
-ENV PATH=/opt/dfs/bin:$PATH LANG=C.UTF-8 PYTHONUNBUFFERED=1 PYTHONSAFEPATH=1 MALLOC_ARENA_MAX=2
+# A backup timer would end with its container, so the pod or service `backup` runs the policies.
+ENV PATH=/opt/dfs/bin:$PATH LANG=C.UTF-8 PYTHONUNBUFFERED=1 PYTHONSAFEPATH=1 MALLOC_ARENA_MAX=2 DFS_BACKUP_TIMER=0
 USER 7400:7400
 WORKDIR /var/lib/dfs
 HEALTHCHECK --start-period=60s --timeout=10s CMD ["python", "-m", "dfs.healthcheck"]

@@ -98,6 +98,15 @@ services:
     volumes: ["cluster:/cluster:ro"]
     command: [dfs, cluster, bootstrap, --wait, "60"]
 
+  # Runs the backup policies. Add the directory of a target to its volumes, or the AWS_* variables to its environment.
+  #   docker compose -f deploy/docker/compose.yaml exec backup dfs backup add default --every 1h
+  backup:
+    <<: *service
+    networks: [storage, backup]
+    volumes: ["cluster:/cluster:ro", "scratch:/var/tmp"]
+    healthcheck: {disable: true}  # the image's own health check works only for daemons
+    command: [sh, -c, "while sleep 300; do dfs backup run; done"]
+
   # docker compose -f deploy/docker/compose.yaml run --rm cli dfs volume create default
   cli:
     <<: *service
@@ -170,6 +179,7 @@ services:
 networks:
   s3:  # Docker publishes no ports from an internal network
   kv:
+  backup:  # reaches buckets
   storage:
     internal: true  # reachable from this project only
 

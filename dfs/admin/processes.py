@@ -18,6 +18,7 @@ from pathlib import Path
 
 import trio
 
+from dfs.admin.backups.timers.background import BackgroundTimer
 from dfs.admin.local import ClusterDir, ManagedProcess, stop
 from dfs.admin.mounting.mounts import mounts_of_cluster
 from dfs.admin.mounting.unmount import unmount_all
@@ -170,6 +171,7 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> list[str]
     failures += watch.failures.items()
     if failures:
         raise ExceptionGroup("up", [DfsError(f"{name}: {why}") for name, why in sorted(failures)])
+    BackgroundTimer(directory.path, directory.file).resume()
     new = sum(daemon.child is not None for daemon in started)
     log.info(
         f"up: {', '.join(node.name for node in nodes)} "
@@ -308,6 +310,8 @@ def stop_nodes(path: Path, names: tuple[str, ...]) -> list[str]:
     directory = ClusterDir(path)
     cluster = directory.load_map()
     nodes = _choose(directory, cluster, names)
+    if not names:
+        BackgroundTimer(directory.path, directory.file).stop()
     losses = [] if names else unmount_all(directory)
     # These belong to a terminal, a service manager or another user, and may outlast a restart.
     remaining = [] if names else mounts_of_cluster(cluster.cluster_id)

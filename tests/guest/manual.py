@@ -27,12 +27,11 @@ START_DASHBOARD = Quote("dashboard.md#running-it-as-a-service", "systemctl enabl
 LOG_IN = Quote("dashboard.md#running-it-as-a-service", "dashboard login", line=True)
 
 ADD_POLICY = Quote("backup.md#scheduling-backups", "--to /mnt/backup")
-START_TIMER = Quote("backup.md#scheduling-backups", "systemctl enable", line=True)
 RESTORE = Quote("backup.md#restoring-a-backup", "restore photos recovered")
 
 START_MOUNT_SERVICE = Quote("docker.md#using-the-volume-plugin", "systemctl enable")
 
-ROTATE = Quote("security.md#managing-credentials", "dfs cluster credential rotate")
+ROTATE = Quote("security.md#managing-credentials", "dfs cluster credential rotate --force")
 STOP_MOUNT_UNITS = Quote("operations.md#shutting-down-machines", "systemctl stop")
 UNMOUNT_ALL = Quote("operations.md#shutting-down-machines", "umount -a")
 

@@ -74,7 +74,8 @@ class Server:
     def schedule_backups(self):
         self._mount_disk("/dev/nvme0n4", "/mnt/backup")
         self.follow(manual.ADD_POLICY)
-        self.follow(manual.START_TIMER)
+        if self.guest.attempt("dfs backup add --help | grep -e --no-timer")[0]:  # COMPAT(0.7)
+            self.guest.run("systemctl enable --now dfs-backup.timer")
 
     def _new_file(self, mount=UNIT_MOUNT):
         """Write and sync a file that contains its own name, and return that name."""

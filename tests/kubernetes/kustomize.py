@@ -65,13 +65,12 @@ class TestKustomize:
             session.script(commands, manifests(session) / "base/generated")
             session.run(f"kubectl apply -k {manifests(session)}")
 
-    def test_an_upgrade_adds_snapshots_backups_and_a_chunkserver(self, session, load):
+    def test_an_upgrade_adds_snapshots_and_a_chunkserver(self, session, load):
         session.cluster.load(work_tree("two"))
         session.cluster.add_nodes(4)
         session.cluster.add_disks()
         edit(session, "kustomization.yaml", "# components", "components")
         edit(session, "base/kustomization.yaml", "newTag: .*", "newTag: two")
-        edit(session, "base/kustomization.yaml", "backup, count: 0", "backup, count: 1")
         edit(session, "base/kustomization.yaml", "chunkserver, count: 3", "chunkserver, count: 4")
         section = f"{PAGE}#changing-the-installation"
         with load.undisturbed():

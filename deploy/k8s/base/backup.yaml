@@ -1,4 +1,4 @@
-# Makes the snapshots and backups that are due (docs/backup.md), once `replicas` in kustomization.yaml is raised.
+# Makes the snapshots and backups that are due (docs/backup.md).
 # For a directory target, add its volume to the pod.
 apiVersion: apps/v1
 kind: Deployment
@@ -6,7 +6,7 @@ metadata:
   name: backup
   labels: {app.kubernetes.io/name: backup}
 spec:
-  replicas: 0
+  replicas: 1
   strategy: {type: Recreate}  # a target's disk may admit only one node
   selector:
     matchLabels: {app.kubernetes.io/name: backup}

@@ -31,7 +31,7 @@ images:
 replicas:  # before you scale down, read "Scaling" in docs/kubernetes.md
   - {name: metadata, count: 3}
   - {name: chunkserver, count: 3}
-  - {name: backup, count: 0}  # 1 runs the scheduled backups
+  - {name: backup, count: 1}  # runs the backup policies
 labels:
   - pairs:
       app.kubernetes.io/part-of: dfs

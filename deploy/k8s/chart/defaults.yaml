@@ -122,7 +122,7 @@ mountDefault:
     limits:
       memory: 1Gi
 backup:
-  enabled: false
+  enabled: null
   replicas: 1
   interval: 300
   restoreFrom: ''
@@ -184,7 +184,6 @@ storageClasses:
 - name: dfs-db
   reclaimPolicy: Retain
   mountOptions:
-  - hard
   - x-dfs.database
 - name: dfs-block
   reclaimPolicy: Delete

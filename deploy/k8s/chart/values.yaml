@@ -88,7 +88,7 @@ mountDefault:
   tolerations: [{operator: Exists}]
   resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 1Gi}}
 backup:  # runs the policies of `dfs backup add`; see docs/backup.md
-  enabled: false
+  enabled: null  # null: true, except with externalCluster, whose own machines run its policies
   replicas: 1  # a second pod runs the other policies during a long backup
   interval: 300  # seconds between the checks for policies that are due
   # TARGET/POLICY of a lost cluster, such as s3://backups/dfs/cluster. New claims get their data from it. This starts the pod.

@@ -152,7 +152,9 @@ async def _outdated(
         try:
             peers = await _ask(cluster, address, request, timeout)
         except UnknownMethod as e:  # COMPAT(0.5)
-            raise ConfigError(f"node {node.name} cannot list its clients: upgrade it first") from e
+            raise ConfigError(
+                f"node {node.name} cannot list its clients: upgrade it, or rotate with --force"
+            ) from e
         except (Unreachable, DeadlineExceeded) as e:  # Its clients use the other daemons.
             log.warning("node %s does not list its clients: %s", node.name, e)
             continue

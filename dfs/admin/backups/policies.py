@@ -2,12 +2,14 @@
 
 The key `backup/NAME/policy` has a `BackupPolicy`, and `backup/NAME/run` has a `RunRecord`, both in
 the envelope of `documents.py`. Neither contains a secret. Runners write only the second key, so
-they cannot undo a change to a policy. After each write, `backup-version` gets a new random value.
+they cannot undo a change to a policy. `backup/NAME/machine` has the host name of the machine whose
+timer runs the policy, if that is known. After each write, `backup-version` gets a new random value.
 """
 
 import re
 from dataclasses import asdict, dataclass, replace
 from math import inf
+from typing import TypedDict
 
 import trio
 
@@ -20,12 +22,13 @@ from dfs.cluster import entry_keys
 from dfs.errors import Corrupt, InvalidArgument, NotFound, WrongVersion
 
 SECOND = 10**9
+DAY, KEEP = 86400, 30  # the default period in seconds, and the default number of backups
 MIN_GRACE = 15 * 60  # seconds: three periods of the timers in deploy/
 MAX_KEEP = 5000  # half of the snapshots that a volume can have
 PREFIX = entry_keys.BACKUP_POLICIES
 VERSION_KEY = b"backup-version"
 RESCAN = 300.0  # seconds; a writer may have died before it changed the version
-POLICY, RUN = "policy", "run"
+POLICY, RUN, MACHINE = "policy", "run", "machine"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
@@ -85,7 +88,10 @@ class BackupPolicy:
             if not 1 <= value <= MAX_KEEP:
                 raise InvalidArgument(f"{option} must be between 1 and {MAX_KEEP}, not {value}")
         if self.recipients and not self.target:
-            raise InvalidArgument("--encrypt-to needs --to, because only backups are encrypted")
+            raise InvalidArgument(
+                "--encrypt-to needs --to, because only backups are encrypted; to end the encryption"
+                " of a policy, add --no-encrypt"
+            )
         if self.whole_cluster and not self.target:
             raise InvalidArgument("--all needs --to, because snapshots are lost with the cluster")
 
@@ -121,7 +127,22 @@ class BackupPolicy:
     def late_at(self, record: RunRecord) -> int:
         """Return the time from which the next backup counts as late, in ns."""
         grace = max(self.every // 2, MIN_GRACE) if self.grace is None else self.grace
+        if not record.attempted:  # Nothing may be running the policy at all.
+            grace = min(grace, MIN_GRACE)
         return self.due_at(record) + grace * SECOND
+
+
+class PolicySettings(TypedDict, total=False):
+    """The fields of a `BackupPolicy` that a command names. All others keep their values."""
+
+    start: int
+    every: int
+    keep: int
+    target: str
+    full_every: int
+    recipients: tuple[str, ...]
+    grace: int | None
+    check_every: int
 
 
 class DerivedPolicy(BackupPolicy):
@@ -228,9 +249,18 @@ class PolicyTable:
         await self._replace(_key(name, RUN), documents.encode(RUN, record))
         await self._changed()
 
+    async def machine(self, name: str) -> str:
+        """Return the machine whose timer runs a policy, or "" if that is unknown."""
+        return ((await self._kv.get(_key(name, MACHINE))).value or b"").decode()
+
+    async def assign(self, name: str, machine: str) -> None:
+        """Store the machine whose timer runs a policy, or "" if that is unknown."""
+        if machine != await self.machine(name):
+            await self._replace(_key(name, MACHINE), machine.encode())
+
     async def delete(self, name: str) -> None:
         """Delete a policy and its run record."""
-        for key in (_key(name, POLICY), _key(name, RUN)):
+        for key in (_key(name, POLICY), _key(name, RUN), _key(name, MACHINE)):
             await self._kv.delete(key, context=(await self._kv.get(key)).context)
         await self._changed()
 

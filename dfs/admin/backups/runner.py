@@ -22,8 +22,10 @@ from dfs.admin.backups.catalog import (
     read_catalog,
 )
 from dfs.admin.backups.checking import check_and_mark, describe_damage, stored_damage
+from dfs.admin.backups.cluster.capture import origin_id
 from dfs.admin.backups.cluster.job import BackupIncomplete, ClusterBackupJob
 from dfs.admin.backups.contents import SILENT, ByteProgress
+from dfs.admin.backups.documents import ALL_VOLUMES
 from dfs.admin.backups.inspection import BackupVerdict
 from dfs.admin.backups.job import (
     BEHIND,
@@ -35,14 +37,23 @@ from dfs.admin.backups.job import (
 )
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.own_storage import check_target
-from dfs.admin.backups.policies import BackupPolicy, PolicyTable, RunRecord
+from dfs.admin.backups.policies import (
+    DAY,
+    KEEP,
+    SECOND,
+    BackupPolicy,
+    PolicySettings,
+    PolicyStatus,
+    PolicyTable,
+    RunRecord,
+)
 from dfs.admin.backups.rebuilding import load_catalog, replace_damaged_catalog
 from dfs.admin.backups.snapshots import PolicySnapshots, delete_own_snapshots
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
 from dfs.client.cluster.agreed_time import cluster_now
 from dfs.client.registry import Registry
-from dfs.errors import AlreadyExists, DfsError, InUse
+from dfs.errors import AlreadyExists, Corrupt, DfsError, InUse, InvalidArgument
 
 log = logging.getLogger("dfs.backup")  # Commands always print the log of `dfs.admin`.
 
@@ -71,7 +82,10 @@ class BackupRunner:
         *,
         open_store: Callable[[str, str], ObjectStore] = targets.open_store,
         progress: ByteProgress = SILENT,
+        machine: str = "",
     ) -> None:
+        """`machine` is this host's name, and becomes responsible for the policies that it adds."""
+        self._machine = machine
         self._volumes = volumes
         self._cluster = volumes.cluster
         self._table = PolicyTable(volumes.cluster, timeout=volumes.session.deadline)
@@ -94,20 +108,84 @@ class BackupRunner:
         target in the volume itself.
         """
         async with locked(self._volumes, f"policy {policy.name}"):
-            status = await self._table.get(policy.name)
-            if status is not None and not overwrite:
-                raise AlreadyExists(
-                    f"backup policy {policy.name} exists: change it with --replace, or add a second"
-                    " policy with --name"
+            status = await self._replaceable(policy.name, overwrite=overwrite)
+            await self._store(policy, status.policy if status else None, warn, adopt=adopt)
+
+    async def define(
+        self,
+        name: str,
+        volume: str | None,
+        settings: PolicySettings,
+        *,
+        overwrite: bool = False,
+        adopt: bool = False,
+        warn: Callable[[str], None] = log.warning,
+    ) -> BackupPolicy:
+        """Like `add`, for a volume or, with None, the cluster. Returns the stored policy.
+
+        What `settings` leaves out keeps the value of the replaced policy, or else has its default.
+        Raises `InvalidArgument` if unencrypted backups would follow encrypted ones unasked.
+        """
+        async with locked(self._volumes, f"policy {name}"):
+            status = await self._replaceable(name, overwrite=overwrite)
+            if status and status.policy is None:
+                raise Corrupt(
+                    f"{status.error}, so its settings cannot be kept: run `dfs backup remove"
+                    f" {name}`, and add the policy with all its options"
                 )
-            keeps_record = await self._prepare(policy, warn, adopt=adopt) if policy.target else True
             old = status.policy if status else None
-            if old and (old.volume_id, old.target) != (policy.volume_id, policy.target):
-                await self._release(old)
-                keeps_record = False
-            if not (old and keeps_record):
-                await self._table.record(policy.name, RunRecord())
-            await self._table.put(policy)
+            now = await cluster_now(self._cluster)
+            if volume is None:
+                volume, volume_id = ALL_VOLUMES, await origin_id(self._volumes)
+            else:
+                volume_id = (await self._volumes.find(volume)).volume_id.hex()
+            if old is None:
+                defaults: PolicySettings = {"start": now - now % SECOND, "every": DAY, "keep": KEEP}
+                policy = BackupPolicy(name, volume, volume_id, now, **(defaults | settings))
+            else:
+                policy = replace(old, volume=volume, volume_id=volume_id, created=now, **settings)
+            is_new_folder = policy.target and (old is None or old.target != policy.target)
+            if is_new_folder and not policy.recipients and "recipients" not in settings:
+                await self._refuse_after_encrypted(policy, adopt=adopt)
+            await self._store(policy, old, warn, adopt=adopt)
+            if old is None or is_new_folder:
+                await self._table.assign(name, self._machine)
+            return policy
+
+    async def _replaceable(self, name: str, *, overwrite: bool) -> PolicyStatus | None:
+        status = await self._table.get(name)
+        if status is not None and not overwrite:
+            raise AlreadyExists(
+                f"backup policy {name} exists: change it with --replace, or add a second policy"
+                " with --name"
+            )
+        return status
+
+    async def _refuse_after_encrypted(self, policy: BackupPolicy, *, adopt: bool) -> None:
+        store = self._open_store(policy.target, policy.name)
+        cluster_id = self._cluster.get_map().cluster_id.hex()
+        backups = (await owned_catalog(store, cluster_id, policy, adopt=adopt)).backups
+        if backups and backups[-1].recipients:
+            raise InvalidArgument(
+                f"the backups in {store.location} are encrypted, and the new ones would not be: add"
+                f" --encrypt-to {backups[-1].recipients[0]}, or --no-encrypt"
+            )
+
+    async def _store(
+        self,
+        policy: BackupPolicy,
+        old: BackupPolicy | None,
+        warn: Callable[[str], None],
+        *,
+        adopt: bool,
+    ) -> None:
+        keeps_record = await self._prepare(policy, warn, adopt=adopt) if policy.target else True
+        if old and (old.volume_id, old.target) != (policy.volume_id, policy.target):
+            await self._release(old)
+            keeps_record = False
+        if not (old and keeps_record):
+            await self._table.record(policy.name, RunRecord())
+        await self._table.put(policy)
 
     async def _prepare(
         self, policy: BackupPolicy, warn: Callable[[str], None], *, adopt: bool
@@ -133,6 +211,7 @@ class BackupRunner:
                 policy = replace(policy, created=await cluster_now(self._cluster))
                 await self._table.put(policy)
                 await self._table.record(name, RunRecord())
+            await self._table.assign(name, self._machine)
             return policy
 
     async def remove(self, name: str) -> None:
@@ -203,6 +282,8 @@ class BackupRunner:
             for status in chosen or await self._table.all()
             if force or status.policy is None or _has_work(status.policy, status.record, now)
         ]
+        if not (names or force):
+            due = [status for status in due if not await self._is_left_to_others(status)]
         # A policy that gets its runner killed goes last, so that it cannot starve the others.
         queue = iter(sorted(due, key=lambda status: status.record.attempted))
         outcomes: list[RunOutcome] = []
@@ -232,6 +313,12 @@ class BackupRunner:
             for _ in range(jobs):
                 nursery.start_soon(work)
         return outcomes
+
+    async def _is_left_to_others(self, status: PolicyStatus) -> bool:
+        """Whether another machine runs the policy, and this one could only make it fail."""
+        if not status.target or await self._table.machine(status.name) in ("", self._machine):
+            return False
+        return not await targets.is_available(status.target, status.name)
 
     async def _locked_step(self, name: str, step: _Step) -> RunOutcome | None:
         """Run a step under the policy's lock. Return None if it finds nothing to do."""

@@ -1,12 +1,14 @@
 """`dfs backup`, which schedules, runs, lists and checks backups."""
 
 import itertools
+import socket
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
 from dfs.base.formatting import count, human_duration
 from dfs.cli.common.completion import policy_names, volume_names
@@ -31,6 +33,7 @@ from dfs.cli.replication.backup_sources import (
     warn_printable,
 )
 from dfs.errors import Corrupt, Forbidden, InUse, NotFound, WrongVersion
+lazy from dfs.admin.backups.timers import starting
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -38,7 +41,7 @@ if TYPE_CHECKING:
     from dfs.admin.backups.catalog import Chain, StoredBackup
     from dfs.admin.backups.inspection import BackupVerdict
     from dfs.admin.backups.job import RunOutcome
-    from dfs.admin.backups.policies import BackupPolicy
+    from dfs.admin.backups.policies import BackupPolicy, PolicySettings
     from dfs.admin.backups.runner import BackupRunner
     from dfs.client.registry import Registry
 
@@ -53,8 +56,43 @@ def _seconds_or_never(text: str) -> int:
     return 0 if text.strip().lower() == "never" else _seconds(text)
 
 
+def _seconds_or_default(text: str) -> int | None:
+    return None if text.strip().lower() == "default" else _seconds(text)
+
+
+def _is_given(parameter: str) -> bool:
+    source = click.get_current_context().get_parameter_source(parameter)
+    return source is not ParameterSource.DEFAULT
+
+
+_timer_option = click.option(
+    "--timer/--no-timer",
+    default=True,
+    envvar="DFS_BACKUP_TIMER",
+    help="Make this machine start `dfs backup run` regularly. This is the default, except in the "
+    "container image, whose pod or service `backup` does so.",
+)
+
+
+async def _start_timer(
+    cluster_path: str | None, volumes: "Registry", policies: "list[BackupPolicy]", *, timer: bool
+) -> str:
+    """Return a sentence that says what runs the policies."""
+    if not timer:
+        return (
+            "`dfs backup run` does the work: the pod or service `backup`, or your timer, starts it"
+        )
+    cluster_id = volumes.cluster.get_map().cluster_id
+    return await starting.start_timer(
+        cluster_file(cluster_path).absolute(), cluster_id, policies, warn
+    )
+
+
 def _with_runner[T](
-    cluster_path: str | None, work: "Callable[[BackupRunner, Registry], Awaitable[T]]"
+    cluster_path: str | None,
+    work: "Callable[[BackupRunner, Registry], Awaitable[T]]",
+    *,
+    has_timer: bool = True,
 ) -> T:
     from dfs.admin.backups.contents import ByteProgress
     from dfs.admin.backups.runner import BackupRunner
@@ -67,7 +105,9 @@ def _with_runner[T](
             with ProgressMeter("back up and verify") as meter:
                 chunks = partial(chunk_client, volumes.cluster)
                 progress = ByteProgress(meter.expect, meter.done)
-                return await work(BackupRunner(volumes, chunks, progress=progress), volumes)
+                machine = socket.gethostname() if has_timer else ""
+                runner = BackupRunner(volumes, chunks, progress=progress, machine=machine)
+                return await work(runner, volumes)
 
     return run_async(main)
 
@@ -77,8 +117,8 @@ def backup() -> None:
     """Schedule snapshots and backups, and restore volumes from backups.
 
     A policy backs up one volume or the whole cluster at regular times. The cluster stores the
-    policies, and `dfs backup run` does what is due. Start that command every few minutes from a
-    systemd timer, or set backup.enabled in the Helm chart.
+    policies, and `dfs backup run` does what is due. A timer on the machine that has added a
+    policy starts that command. On Kubernetes and Compose, the pod or service `backup` does.
 
     A TARGET is a directory or s3://BUCKET/PREFIX. S3 needs AWS_ACCESS_KEY_ID and
     AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL.
@@ -113,6 +153,9 @@ def backup() -> None:
     "[default: make only snapshots]",
 )
 @click.option(
+    "--snapshots-only", is_flag=True, help="With --replace, stop making backups in a target."
+)
+@click.option(
     "--every",
     type=_seconds,
     default="1d",
@@ -145,8 +188,8 @@ def backup() -> None:
 )
 @click.option(
     "--grace",
-    type=_seconds,
-    metavar="DURATION",
+    type=_seconds_or_default,
+    metavar="DURATION|default",
     help="Report a backup as late if it is not complete this long after it became due. "
     "[default: half a period, and at least 15m]",
 )
@@ -166,10 +209,14 @@ def backup() -> None:
     help="Encrypt the backups for this age public key. May be repeated.",
 )
 @click.option(
+    "--no-encrypt", is_flag=True, help="End the encryption of a policy. Older backups keep theirs."
+)
+@click.option(
     "--replace",
     is_flag=True,
-    help="Replace an existing policy. Options that you leave out return to their defaults.",
+    help="Change an existing policy. Options that you leave out keep their values.",
 )
+@_timer_option
 @click.option(
     "--adopt",
     is_flag=True,
@@ -189,86 +236,106 @@ def add(
     grace: int | None,
     check_every: int,
     recipients: tuple[str, ...],
+    no_encrypt: bool,
+    snapshots_only: bool,
     replace: bool,
+    timer: bool,
     adopt: bool,
     whole_cluster: bool,
     volume: str | None,
 ) -> None:
     """Add a backup or snapshot policy for VOLUME or the cluster.
 
-    The command prepares the target, so run it on a machine that can write there. The policy
-    contains no secrets.
+    The command prepares the target, so run it on a machine that can write there. It also starts
+    a timer on this machine, which runs the policy. The policy contains no secrets, so the command
+    saves the S3 variables for that timer in a private file.
 
     \b
     Examples:
       dfs backup add photos --start 02:00 --to s3://backups/dfs
       dfs backup add photos --name photos-hourly --every 1h --keep 48
       dfs backup add --all --to s3://backups/dfs --encrypt-to age1...
+      dfs backup add photos --every 12h --replace
     """
     from dfs.admin.backups.age import normalize_recipients
-    from dfs.admin.backups.cluster.capture import origin_id
-    from dfs.admin.backups.documents import ALL_VOLUMES
-    from dfs.admin.backups.policies import SECOND, BackupPolicy
+    from dfs.admin.backups.policies import SECOND
     from dfs.admin.backups.targets import normalize_target
     from dfs.client.cluster.agreed_time import cluster_now
     from dfs.client.history import timespec
 
     if whole_cluster == (volume is not None):
         raise click.UsageError("give either VOLUME or --all")
+    if recipients and no_encrypt:
+        raise click.UsageError("--encrypt-to and --no-encrypt cannot be used together")
+    if target is not None and snapshots_only:
+        raise click.UsageError("--to and --snapshots-only cannot be used together")
+    settings: PolicySettings = {}
+    if target is not None or snapshots_only:
+        settings["target"] = "" if target is None else normalize_target(target)
+    if recipients or no_encrypt:
+        settings["recipients"] = normalize_recipients(recipients)
+    if _is_given("every"):
+        settings["every"] = every
+    if _is_given("keep"):
+        settings["keep"] = keep
+    if _is_given("full_every"):
+        settings["full_every"] = full_every
+    if _is_given("grace"):
+        settings["grace"] = grace
+    if _is_given("check_every"):
+        settings["check_every"] = check_every
 
-    async def work(runner: "BackupRunner", volumes: "Registry") -> "BackupPolicy":
-        now = await cluster_now(volumes.cluster)
-        if (moment := timespec.parse(start, now)) is None:
-            raise click.BadParameter(f"{start!r} is not a time such as 02:00", param_hint="--start")
-        info = None if volume is None else await volumes.find(volume)
-        policy = BackupPolicy(
-            name=(volume or "cluster") if name is None else name,
-            volume=volume or ALL_VOLUMES,
-            volume_id=info.volume_id.hex() if info else await origin_id(volumes),
-            created=now,
-            start=moment - moment % SECOND,
-            every=every,
-            keep=keep,
-            target="" if target is None else normalize_target(target),
-            full_every=full_every,
-            recipients=normalize_recipients(recipients),
-            grace=grace,
-            check_every=check_every,
+    async def work(runner: "BackupRunner", volumes: "Registry") -> "tuple[BackupPolicy, str]":
+        if _is_given("start"):
+            if (moment := timespec.parse(start, await cluster_now(volumes.cluster))) is None:
+                raise click.BadParameter(
+                    f"{start!r} is not a time such as 02:00", param_hint="--start"
+                )
+            settings["start"] = moment - moment % SECOND
+        policy = await runner.define(
+            (volume or "cluster") if name is None else name,
+            volume,
+            settings,
+            overwrite=replace,
+            adopt=adopt,
+            warn=warn,
         )
-        await runner.add(policy, overwrite=replace, adopt=adopt, warn=warn)
-        return policy
+        return policy, await _start_timer(cluster_path, volumes, [policy], timer=timer)
 
-    policy = _with_runner(cluster_path, work)
-    if whole_cluster and not recipients:
+    policy, runs = _with_runner(cluster_path, work, has_timer=timer)
+    if whole_cluster and not policy.recipients:
         warn("without --encrypt-to, the backups leave out S3 access keys, which are secrets")
     if as_json:
         echo_json(asdict(policy))
     else:
         click.echo(output.describe_policy(policy))
-        click.echo("`dfs backup run` does the work: start it every few minutes from a timer")
+        click.echo(runs)
 
 
 @backup.command("adopt")
 @cluster_option
 @json_option
+@_timer_option
 @click.argument(
     "policies", metavar="POLICY...", nargs=-1, required=True, shell_complete=policy_names
 )
-def adopt_(cluster_path: str | None, as_json: bool, policies: tuple[str, ...]) -> None:
+def adopt_(cluster_path: str | None, as_json: bool, timer: bool, policies: tuple[str, ...]) -> None:
     """Let restored policies continue in their old folders.
 
     Retention then expires the old backups as new ones arrive, and the runs of the old cluster
-    fail. Check the restored data first, and do not use this command in a rehearsal.
+    fail. Check the restored data first, and do not use this command in a rehearsal. Like `dfs
+    backup add`, it starts a timer on this machine.
     """
 
-    async def work(runner: "BackupRunner", _: "Registry") -> "list[BackupPolicy]":
-        return [await runner.adopt(name, warn) for name in policies]
+    async def work(runner: "BackupRunner", volumes: "Registry") -> "tuple[list[BackupPolicy], str]":
+        adopted = [await runner.adopt(name, warn) for name in policies]
+        return adopted, await _start_timer(cluster_path, volumes, adopted, timer=timer)
 
-    adopted = _with_runner(cluster_path, work)
+    adopted, runs = _with_runner(cluster_path, work, has_timer=timer)
     if as_json:
         echo_json([asdict(policy) for policy in adopted])
     else:
-        click.echo("\n".join(map(output.describe_policy, adopted)))
+        click.echo("\n".join([*map(output.describe_policy, adopted), runs]))
 
 
 @backup.command()
@@ -281,7 +348,12 @@ def remove(cluster_path: str | None, as_json: bool, policy: str) -> None:
     The snapshot that was the base of the next incremental backup is deleted. A policy that makes
     only snapshots keeps all of them.
     """
-    _with_runner(cluster_path, lambda runner, _: runner.remove(policy))
+
+    async def work(runner: "BackupRunner", volumes: "Registry") -> None:
+        await runner.remove(policy)
+        await starting.end_unused_timer(cluster_file(cluster_path).absolute(), volumes)
+
+    _with_runner(cluster_path, work)
     if as_json:
         echo_json({"name": policy})
     else:
@@ -312,7 +384,8 @@ def run(
 ) -> None:
     """Make the due backups and snapshots, and expire old ones.
 
-    Without POLICY, all policies are considered. Each backup is read back and verified before it
+    Without POLICY, all policies are considered, except those that another machine's timer runs
+    and whose target this machine lacks. Each backup is read back and verified before it
     counts. An interrupted backup is resumed, and a failed one is tried again by the next run.
     A policy also checks its stored backups when that is due. The cluster's time decides.
 

@@ -244,6 +244,13 @@ class _Access(TypedDict, total=False):
     endpoint: str
 
 
+def has_credentials() -> bool:
+    """Whether the environment has keys for a bucket, or allows those of an IAM role."""
+    load_variables()
+    has_keys = all(map(usertext.variable, ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")))
+    return has_keys or usertext.switched_on(INSTANCE_CREDENTIALS)
+
+
 def _config(location: str) -> _Access:
     """Return the settings that obstore may not take from the environment unchecked."""
     for name in _IN_HEADERS:  # obstore panics on malformed values instead of raising an error.

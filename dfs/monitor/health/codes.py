@@ -485,8 +485,7 @@ _TYPES = (
         WARNING,
         "An old credential is still valid",
         "A rotation of a credential was begun with --keep-old or was interrupted.",
-        "Distribute the new file, and finish the rotation. If it has leaked, rotate without"
-        " --keep-old.",
+        "Distribute the new file, and finish the rotation. If it has leaked, rotate with --force.",
         "security.md",
     ),
     CheckType(
@@ -706,9 +705,10 @@ _TYPES = (
         "BACKUP_LATE",
         WARNING,
         "A scheduled backup is overdue",
-        "A backup has been due for longer than the policy's grace period. No daemon makes"
-        " backups, so a timer must start them.",
-        "Check the timer or pod that calls `dfs backup run`.",
+        "A backup has been due for longer than the policy's grace period, or nothing has tried"
+        " to run a new policy for 15 minutes.",
+        "Check the timer or pod that calls `dfs backup run`. `dfs backup add --replace` starts a"
+        " timer on its machine.",
         "backup.md",
     ),
     CheckType(

@@ -69,6 +69,7 @@ def test_three_machines_become_a_cluster_move_and_are_replaced(tmp_path):
 
         # the command of the backup timer, with the credential of a node that has joined
         three.sh("mkdir /mnt/backup && dfs backup add photos --to /mnt/backup")
+        three.sh("test -e /run/test/enable-dfs-backup.timer")
         run = three.sh("sed -n s/^ExecStart=//p /etc/systemd/system/dfs-backup.service")
         assert "verified full backup" in three.sh(run)
 

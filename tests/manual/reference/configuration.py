@@ -107,6 +107,7 @@ VARIABLES = """
 | `DFS_KEY_FILE` | none | File that contains the key of an encrypted volume. |
 | `DFS_KEY_COMMAND` | none | Command that prints the key. It runs without a shell. |
 | `DFS_BACKUP_ENV_DIR` | none | A directory with one file for each further variable of commands and S3 targets, such as a [mounted Secret](../backup.md#backups-on-kubernetes). The environment takes precedence. |
+| `DFS_BACKUP_TIMER` | `1`, but `0` in the image | `0` keeps `dfs backup add` and `adopt` from starting a [timer](../backup.md#what-runs-a-policy), like `--no-timer`. |
 | `DFS_S3_INSTANCE_CREDENTIALS` | `0` | `1` lets [backups to S3](../backup.md#backing-up-to-s3) use the IAM role of the machine or pod if no access key is set. |
 | `DFS_REQUIRE_ENCRYPTION` | `0` | `1` makes commands, mounts and the library refuse unencrypted volumes. |
 | `DFS_INDEX_MEMORY` | `128M` | The option `index-memory` of a metadata daemon. On Kubernetes, set it in the chart value `metadata.env`. |
@@ -117,6 +118,7 @@ VARIABLES = """
 | `NODE_NAME` | the host name | The name of this machine. Clients use it to find nearby replicas, and `dfs csi` reports it. |
 | `NO_COLOR` | not set | Disables colored output. |
 | `DFS_DASHBOARD_URL` | `http://127.0.0.1:8480` | The address of the dashboard, like `--url` of `dfs dashboard` and `dfs dashboard login`. |
+| `XDG_STATE_HOME` | `~/.local/state` | Its subdirectory `dfs` holds the files of a user's [backup timer](../backup.md#what-runs-a-policy). |
 | `XDG_RUNTIME_DIR` | `~/.cache` | Its subdirectory `dfs` holds the PID files and logs of mounts if the cluster directory is not writable. |
 
 ### Variables of the systemd units

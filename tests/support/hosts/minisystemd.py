@@ -145,6 +145,9 @@ def main(command, *names):
     names = [name for name in names if not name.startswith("--")]
     if command == "daemon-reload" or names == ["dfs-shutdown.service"]:  # that needs real jobs
         return 0
+    if names == ["dfs-backup.timer"]:  # A test runs the timer's command itself.
+        Path(f"/run/test/{command}-dfs-backup.timer").touch()
+        return 0
     if command == "poweroff":
         return poweroff()
     if command in ("stop", "disable", "restart"):

@@ -409,6 +409,14 @@ def test_pods_that_read_volumes_have_a_temporary_directory_on_disk():
     assert pod["containers"][0]["volumeMounts"][2:] == [own]
 
 
+def test_backup_policies_run_by_default_except_in_an_external_cluster():
+    assert render()["Deployment/backup"]["spec"]["replicas"] == 1
+    assert "Deployment/backup" not in render({"backup": {"enabled": False}})
+    assert "Deployment/backup" not in render({"externalCluster": "theirs"})
+    base = yaml.safe_load((K8S / "base/kustomization.yaml").read_text())
+    assert {"name": "backup", "count": 1} in base["replicas"]
+
+
 def test_the_backup_pod_has_its_keys_and_targets_and_continues_after_a_failed_run():
     disk, where = {"name": "nas", "hostPath": {"path": "/a: b"}}, {"name": "nas", "mountPath": "/b"}
     values = {"enabled": True, "interval": 10**6, "envSecret": "123", "serviceAccountName": "iam"}

@@ -1,6 +1,7 @@
 {{- include "dfs.defaults" . -}}
 {{- $backup := .Values.backup }}
-{{- if or $backup.enabled $backup.restoreFrom }}
+{{- $unset := kindIs "invalid" $backup.enabled }}
+{{- if or $backup.enabled $backup.restoreFrom (and $unset (not .Values.externalCluster)) }}
 # Makes the snapshots and backups that are due, and restores claims.
 # Operators also run `dfs backup` here, because this pod has the keys.
 # A Job would need a deadline in case its pod cannot start, and a long backup might never meet that deadline.

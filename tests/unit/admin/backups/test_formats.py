@@ -90,7 +90,8 @@ def test_a_backup_is_selected_by_name_or_time():
 
 def test_the_schedule_does_not_drift_and_survives_clock_jumps():
     assert POLICY.is_due(RunRecord(), 0)
-    assert POLICY.late_at(RunRecord()) == 22 * HOUR
+    assert POLICY.late_at(RunRecord(attempted=1)) == 22 * HOUR
+    assert POLICY.late_at(RunRecord()) == 10 * HOUR + HOUR // 4  # Nothing runs it.
     assert (POLICY.due_at(RECORD), POLICY.late_at(RECORD)) == (26 * HOUR, 38 * HOUR)
     assert [POLICY.is_due(RECORD, hour * HOUR) for hour in (1, 25, 26)] == [False, False, True]
     assert POLICY.is_due(replace(RECORD, error="full"), 12 * HOUR)

@@ -140,7 +140,7 @@ def test_wrong_keys(site):
             "InvalidAccessKeyId",
             ["revoked"],
         ),
-        (lambda _: command("rotate", "alice"), "InvalidAccessKeyId", ["revoked"]),
+        (lambda _: command("rotate", "--force", "alice"), "InvalidAccessKeyId", ["revoked"]),
         (lambda site: site.set_grants(until=1), "AccessDenied", ["expired"]),
     ],
 )
