@@ -40,6 +40,7 @@ class Rig:
         directory = (self.far_cluster if far else self.cluster).dir
         cluster = self.user_file(user) if user else directory / "cluster.json"
         environment = {"DFS_CLUSTER": str(cluster), "DFS_TIMEOUT": str(QUORUM_TIMEOUT)}
+        environment["DFS_BACKUP_TIMER"] = "0"  # The model knows of no other runs.
         if key:
             environment["DFS_KEY_FILE"] = str(self.key_file(key))
         words = [str(argument) for argument in arguments]

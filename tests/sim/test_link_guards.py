@@ -6,10 +6,10 @@ from random import Random
 import pytest
 import trio
 
+from dfs.admin.promotion import refuse_beside_source
 from dfs.client.fsck import fsck
 from dfs.errors import InUse, Unreachable
 from dfs.geo import control, linking
-from dfs.geo.failover import refuse_beside_source
 from dfs.testing.geo.site_cluster import VOLUME, make_sites
 from dfs.volume import items
 from dfs.wire.geo_report import MIRROR, SITE

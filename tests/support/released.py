@@ -389,6 +389,7 @@ def main(checkout, base_port="19700"):
     root = Path(checkout).resolve()
     sys.path.insert(0, str(root))
     os.environ["PYTHONPATH"] = str(root)
+    os.environ["DFS_BACKUP_TIMER"] = "0"
     with tempfile.TemporaryDirectory() as name:
         os.chdir(name)
         os.environ["DFS_CLUSTER"] = f"{name}/cluster/cluster.json"

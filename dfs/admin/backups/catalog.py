@@ -244,7 +244,8 @@ async def read_catalog(store: ObjectStore) -> BackupCatalog:
         raise NotFound(
             f"{store.location} has no backup catalog: check that its disk is mounted on this"
             " machine, and that the target does not include the policy's folder; `dfs backup list"
-            " --from TARGET` shows the backups, and `dfs backup add --replace` prepares a new disk"
+            " --from TARGET` shows the backups, and `dfs backup add --replace --to TARGET` prepares"
+            " a new disk"
         )
     return catalog
 

@@ -2,8 +2,8 @@
 
 The key `backup/NAME/policy` has a `BackupPolicy`, and `backup/NAME/run` has a `RunRecord`, both in
 the envelope of `documents.py`. Neither contains a secret. Runners write only the second key, so
-they cannot undo a change to a policy. `backup/NAME/machine` has the host name of the machine whose
-timer runs the policy, if that is known. After each write, `backup-version` gets a new random value.
+they cannot undo a change to a policy. After each write, `backup-version` gets a new random value.
+`backup/NAME/machine` has the host name of the machine whose timer runs the policy, in UTF-8.
 """
 
 import re

@@ -147,7 +147,11 @@ class BackupRunner:
             is_new_folder = policy.target and (old is None or old.target != policy.target)
             if is_new_folder and not policy.recipients and "recipients" not in settings:
                 await self._refuse_after_encrypted(policy, adopt=adopt)
-            await self._store(policy, old, warn, adopt=adopt)
+            if old and old.volume_id == volume_id and not (adopt or "target" in settings):
+                # The target is not named. Its disk may be unmounted, or on another machine.
+                await self._table.put(policy)
+            else:
+                await self._store(policy, old, warn, adopt=adopt)
             if old is None or is_new_folder:
                 await self._table.assign(name, self._machine)
             return policy

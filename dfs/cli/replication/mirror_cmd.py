@@ -10,7 +10,7 @@ from dfs.cli.common.registry import with_registry
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.replication import geo
-lazy from dfs.geo.failover import refuse_beside_source
+lazy from dfs.admin.promotion import refuse_beside_source
 lazy from dfs.geo.peer_connection import connect_to_peer
 
 if TYPE_CHECKING:

@@ -13,6 +13,7 @@ class BackgroundTimer:
     """A process with its files in `directory`. It is wanted while its file `variables` exists."""
 
     def __init__(self, directory: Path, cluster_file: Path) -> None:
+        directory = directory.resolve()  # The process is recognized by its arguments.
         self.variables = directory / "backup.env"
         self._cluster_file = cluster_file
         self.process = ManagedProcess(
@@ -34,7 +35,7 @@ class BackgroundTimer:
 
     def stop(self) -> None:
         """End the process. The next run resumes an interrupted backup."""
-        if self.is_wanted():
+        if pathcheck.exists(self.variables):
             stop([self.process])
 
     def remove(self) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dfs.admin import machine
 from dfs.admin.backups.policies import BackupPolicy, PolicyTable
-from dfs.admin.backups.targets import is_bucket
+from dfs.admin.backups.targets import is_available, is_bucket
 from dfs.admin.backups.timers.background import BackgroundTimer
 from dfs.admin.backups.timers.variables import save_variables
 from dfs.admin.local import ClusterDir
@@ -28,6 +28,9 @@ async def start_timer(
 
     `file` is absolute. The call can be repeated. Raises `ConfigError`.
     """
+    for policy in policies:
+        if policy.target and not await is_available(policy.target, policy.name):
+            return "this machine lacks the target, so its timer is left as it is"
     for_bucket = any(is_bucket(policy.target) for policy in policies)
     try:
         if _has_own_daemons(file) or not (unit := _unit_for(file, cluster_id)):

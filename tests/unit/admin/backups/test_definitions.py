@@ -29,6 +29,18 @@ async def test_a_replaced_policy_keeps_every_setting_that_is_not_named():
         assert (await site.stored())[-1].recipients == ()
 
 
+async def test_a_change_that_does_not_name_the_target_does_not_prepare_an_empty_disk():
+    async with make_site() as site:
+        await site.back_up()
+        record = (await site.statuses())["p"].record
+        del site.stores["p"]  # Its disk is not mounted.
+        await site.runner.define("p", "v", {"every": 60}, overwrite=True)
+        assert (await site.statuses())["p"].record == record
+        assert (await site.back_up()).result == "failed"
+        await site.runner.define("p", "v", {"target": "memory"}, overwrite=True)
+        assert (await site.back_up()).result == "full"
+
+
 async def test_a_new_policy_continues_encrypted_backups_in_plain_text_only_if_asked():
     async with make_site(recipients=(KEY,)) as site:
         await site.back_up()

@@ -77,6 +77,13 @@ async def test_a_machine_without_systemd_gets_a_process(systemctl, tmp_path):
     assert read_variables(tmp_path / "state/dfs" / CLUSTER_ID.hex() / "backup.env") == KEYS
 
 
+async def test_a_machine_without_the_target_gets_no_timer(systemctl, tmp_path, monkeypatch):
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    assert await start(tmp_path / "admin.dfs") == []
+    systemctl.assert_not_awaited()
+    background.spawn.assert_not_called()
+
+
 def test_the_process_leaves_a_new_policy_to_its_author_at_first():
     new, done = (PolicyStatus("p", POLICY, RunRecord(finished=n)) for n in (0, 1))
     assert not loop.due_policies([new], SECOND)
