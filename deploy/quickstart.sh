@@ -111,7 +111,7 @@ start_cluster() {
 # Checks the kernel's mount table, because `mountpoint` queries the mount itself and would block
 # while nodes are down.
 mounted() {
-    grep -qF " ${MNT// /\\040} fuse.dfs " /proc/self/mounts
+    grep -qF -e " ${MNT// /\\040} fuse.dfs " -e " ${MNT// /\\040} fuseblk.dfs " /proc/self/mounts
 }
 
 create_volume() {

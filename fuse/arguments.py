@@ -23,6 +23,7 @@ class MountArguments:
     sessions: str | None
     held: str | None
     block_target: str | None
+    device: bool
     verbose: bool
     ready_fd: int | None
     foreground: bool
@@ -116,6 +117,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--held", help=argparse.SUPPRESS)  # by `dfs.fuse.survive.supervisor`
     parser.add_argument("--block-target", help=argparse.SUPPRESS)  # for the name of the session
+    parser.add_argument("--device", action="store_true", help=argparse.SUPPRESS)  # with --image
     parser.add_argument("--verbose", action="store_true")
     parser.add_argument(
         "--ready-fd",

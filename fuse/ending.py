@@ -248,7 +248,8 @@ async def collect_dirty_pages(
         with limit:
             await transport.wait_idle()
 
-    if not await write_back(mountpoint, wait) or limit.cancelled_caught:
+    has_pages = bool(cache.possibly_dirty())
+    if not await write_back(mountpoint, wait, has_pages=has_pages) or limit.cancelled_caught:
         for ino in cache.possibly_dirty():  # This is the last resort, as it drops clean pages too.
             await cache.invalidator.wait_inode(ino, inf)
 
@@ -258,7 +259,12 @@ async def _collect_last_pages(
 ) -> None:
     """Collect all of the kernel's dirty pages, and report their loss if the caller gives up."""
     try:
-        while not await write_back(mountpoint, transport.wait_idle, cache.drop_open_pages):
+        while not await write_back(
+            mountpoint,
+            transport.wait_idle,
+            cache.drop_open_pages,
+            has_pages=bool(cache.possibly_dirty()),
+        ):
             if not cache.possibly_dirty():
                 break
     except trio.Cancelled:

@@ -22,6 +22,7 @@ import trio
 from dfs.base.formatting import printable
 from dfs.base.idmap import IDENTITY, IdMap
 from dfs.base.ids import ROOT_INO
+from dfs.block.stack import barrier_size_limit_for
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
@@ -30,6 +31,8 @@ from dfs.daemon.metrics import MetricsPage, MetricsServer
 from dfs.daemon.metrics_socket import offer_metrics
 from dfs.errors import ConfigError, DfsError, leaves
 from dfs.fuse import ending
+from dfs.fuse.barrier.device import BarrierDevice
+from dfs.fuse.barrier.waiting import SyncBarrier, nothing
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.eviction import evict_by_remounting
 from dfs.fuse.cache.invalidator import Invalidator
@@ -40,6 +43,7 @@ from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.ids.rooted import find_folder, rooted, rooted_invalidator
 from dfs.fuse.ids.squashed import SquashedOperations
 from dfs.fuse.image.handlers import ImageOperations
+from dfs.fuse.image.raw_cache import RawDeviceCache
 from dfs.fuse.image.replay import ReplayOperations
 from dfs.fuse.kernel.last_sweep import drop_last_pages
 from dfs.fuse.kernel.mounting import unmount
@@ -48,6 +52,7 @@ from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.claims import DatabaseClaims
 from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.metrics import measure
+from dfs.fuse.mount_barrier import inherited_device, open_device, serving_barrier
 from dfs.fuse.mountpoint import mount_at
 from dfs.fuse.processes.guard import abort_connection, guarded
 from dfs.fuse.processes.prober import StatProber
@@ -58,12 +63,13 @@ from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
 from dfs.fuse.upload_waits import showing_uploads
 from dfs.mounts.local_daemons import LocalDaemons
 from dfs.mounts.local_waits import sampled_deadline
-from dfs.system import linux
 from dfs.system.extras import extra_advice
 from dfs.system.linux import is_disconnected
 from dfs.system.memory.python_gc import freeze_startup_objects
 from dfs.system.progress import SoftTimeout
 from dfs.system.vfs.mountinfo import fuse_connection, has_block_device, mounts_at
+from dfs.system.vfs.namespace_pin import pin_mount_namespace
+from dfs.volume.block import RAW, fs_type_of
 
 log = logging.getLogger(__name__)
 
@@ -103,8 +109,8 @@ class MountOptions:
     transport: str = field(default_factory=default_transport)  # "kernel" or "pyfuse3"
     metrics: tuple[str, int] | None = None  # host and port of the metrics endpoint
     metrics_socket: str = ""  # the path at which the mount service collects the metrics
-    syncfs: bool = False  # see `dfs.fuse.kernel.block_device`
     image: bool = False  # whether this is the image mount of a block volume; see `dfs.block`
+    device: bool = False  # whether the image becomes a raw device, even with a file system
     trust_page_cache: bool = False  # see `dfs.fuse.cache.pages.trusted_pages`
 
     def sets_acls(self, volume_params: Mapping[str, object]) -> bool:
@@ -131,8 +137,6 @@ class MountOptions:
         options.update(name for name in ("noexec", "dev", "suid") if getattr(self, name))
         if self.read_only and not self.image:  # see `dfs.fuse.image.replay`
             options.add("ro")
-        if self.syncfs:
-            options.add("blkdev")
         if self.allow_other and os.geteuid() == 0:
             options.add("allow_other")
         return options
@@ -224,6 +228,7 @@ class RunningMount:
     conflicts: ConflictReporter
     has_predecessor: bool  # It continues the mount of another process, or replaces a fenced one.
     device: str = ""  # major:minor, as in the mount table
+    barrier_device: BarrierDevice | None = None
 
     def __iter__(self) -> Iterator[FuseTransport | KernelCache]:
         """COMPAT(0.4): `mounted` yielded this pair."""
@@ -238,8 +243,7 @@ async def mounted(
 
     With `recovery`, the mount outlives this process, and may be taken over from a previous one.
     """
-    if options.syncfs or options.image:
-        linux.pin_mount_namespace()
+    pin_mount_namespace()
     find = partial(_find_root, fs, options)
     root = await (find() if recovery is None else recovery.root(fs, find))
     transport = make_transport(options.transport) if recovery is None else recovery.transport
@@ -248,16 +252,30 @@ async def mounted(
     cache = _make_cache(fs, options, recovery, root, transport, invalidator, cache_prober)
     lock_prober = StatProber(options.mountpoint)
     locks = _make_locks(fs, options, recovery, cache, lock_prober)
-    operations = _make_handlers(fs, options, recovery, root, transport, cache, locks)
+    raw_cache = RawDeviceCache() if _is_raw_device(fs, options) else None
+    collect = transport.wait_page_writes if raw_cache is None else raw_cache.write_out
+    barrier = SyncBarrier(fs, collect, on_failure=nothing)
+    device = await _barrier_device(fs, options, recovery)
+    operations = _make_handlers(fs, options, recovery, root, transport, cache, locks, barrier)
+    if device is not None:
+        operations.idle_commits.disable()
     if isinstance(fs, BrowsingFileSystem):
         fs.numbers.held = cache.inodes.__contains__
         fs.mount_root = root
     try:
-        attachment = await _attach(fs, options, recovery, transport, operations)
+        attachment = await _attach(fs, options, recovery, transport, operations, device)
     except BaseException:
         invalidator.stop()
+        if device is not None:
+            device.close()
         raise
     where = attachment.device
+    if raw_cache is not None:
+        raw_cache.image_device = where
+        if recovery is not None and attachment.adopted:
+            device = inherited_device(recovery)
+        else:  # The front end finds it by its mark, and puts the target on it.
+            device = await open_device(recovery, barrier_size_limit_for(where))
     invalidator.device = transport.device
     operations.history_access.device = where
     conflicts = ConflictReporter(fs, options.mountpoint, where)
@@ -265,13 +283,16 @@ async def mounted(
         fs.crashes.listeners.append(partial(_drop_revoked_pages, cache))
     try:
         with guarded(where) if recovery is None else recovery.guarded(where):
-            async with _last_sweep(cache, transport, where), trio.open_nursery() as nursery:
+            async with (
+                _last_sweep(cache, transport, where),
+                serving_barrier(barrier, device, recovery, options.mountpoint) as nursery,
+            ):
                 _start_tasks(nursery, fs, operations, options.mountpoint, where)
                 if recovery is not None and not fs.session.exclusive:
                     nursery.start_soon(recovery.page_versions.run)
                 try:
                     yield RunningMount(
-                        transport, cache, conflicts, attachment.has_predecessor, where
+                        transport, cache, conflicts, attachment.has_predecessor, where, device
                     )
                 except BaseException as e:
                     if recovery is not None and not all(
@@ -291,6 +312,31 @@ async def mounted(
         conflicts.close()
         lock_prober.close()
         cache_prober.close()
+
+
+def _is_raw_device(fs: FileSystem, options: MountOptions) -> bool:
+    """Whether programs write to the image directly. A file system in it sends its own flushes."""
+    is_writable_image = options.image and not options.read_only
+    return is_writable_image and (options.device or fs_type_of(fs.session.params) == RAW)
+
+
+async def _barrier_device(
+    fs: FileSystem, options: MountOptions, recovery: MountRecovery | None
+) -> BarrierDevice | None:
+    """Return the device that makes sync(2) wait. A mount without one makes `close` durable."""
+    if fs.read_only or options.read_only or options.image:
+        return None
+    if recovery is not None and recovery.device >= 0:
+        device = inherited_device(recovery)
+    else:
+        device = await open_device(recovery) if options.transport == KERNEL else None
+    if device is not None:
+        return device
+    # COMPAT(0.7): its exclusive mounts have told the kernel to send no FLUSH, which is final.
+    if recovery is None or recovery.continue_durable_close() or not fs.session.exclusive:
+        log.info("the mount has no sync barrier, so close waits until a file is durable")
+        fs.durable_close = True
+    return None
 
 
 @contextlib.asynccontextmanager
@@ -356,6 +402,7 @@ def _make_handlers(
     transport: FuseTransport,
     cache: KernelCache,
     locks: MountLocks | None,
+    barrier: SyncBarrier,
 ) -> Operations:
     # COMPAT(0.3): INIT is not repeated for an upgrade, so a mount keeps the features that it has.
     inherited = recovery and recovery.requests.agreement
@@ -371,6 +418,7 @@ def _make_handlers(
         xattrs=options.serves_xattrs(features),
         acls=options.sets_acls(fs.session.params) and InitFeature.POSIX_ACL in features,
         enforce_acls=InitFeature.POSIX_ACL in features,
+        barrier=barrier,
         # Root squashing awaits its permission checks first, so it would log the target too late.
         on_target=None if recovery is None or squashed else recovery.requests.note_inode,
     )
@@ -395,14 +443,15 @@ async def _attach(
     recovery: MountRecovery | None,
     transport: FuseTransport,
     operations: Operations,
+    device: BarrierDevice | None,
 ) -> _Attachment:
     """Mount, or adopt the mount of the previous process and restore its state."""
     if recovery is not None and recovery.device >= 0:  # -1 means that nothing is mounted yet.
         attachment = _Attachment(recovery.adopt(operations, options.mountpoint), adopted=True)
     else:
+        words = options.fuse_options() | ({f"blkdev={device.number}"} if device else set())
         where, replaces_fenced = await mount_at(
-            options.mountpoint,
-            lambda directory: transport.mount(operations, directory, options.fuse_options()),
+            options.mountpoint, lambda directory: transport.mount(operations, directory, words)
         )
         attachment = _Attachment(where, replaces_fenced=replaces_fenced)
         if recovery is not None:
@@ -591,7 +640,13 @@ def _start_image_duties(
 
     duties = ImageDuties(fs, options.mountpoint, mount.device, mount.conflicts.keep_report)
     run = partial(duties.run, has_predecessor=mount.has_predecessor)
-    nursery.start_soon(run, mount.transport.stop)
+
+    async def stop() -> None:
+        if mount.barrier_device is not None:
+            await mount.barrier_device.wait_idle()  # The unmount of the target may still wait.
+        mount.transport.stop()
+
+    nursery.start_soon(run, stop)
 
 
 def _health_problem(fs: FileSystem) -> str:

@@ -170,8 +170,8 @@ def _checked_options(arguments: MountArguments) -> MountOptions:
         noexec=arguments.noexec,
         dev=arguments.dev,
         suid=arguments.suid,
-        syncfs=arguments.syncfs and not read_only,
         image=arguments.image,
+        device=arguments.device,
         source=arguments.source or "",
         uids=IdMap.parse(arguments.map_uid),
         gids=IdMap.parse(arguments.map_gid),
@@ -185,8 +185,6 @@ def _checked_options(arguments: MountArguments) -> MountOptions:
         raise ConfigError(conflict)
     if (options.dev or options.suid) and os.geteuid():
         raise ConfigError("only root can mount with --dev or --suid: omit them, or mount as root")
-    if options.syncfs and options.transport != KERNEL:
-        raise ConfigError("--syncfs and --transport pyfuse3 cannot be used together")
     return options
 
 

@@ -14,7 +14,9 @@ from dfs.errors import ConfigError
 
 MAJOR, MINOR = 7, 45  # the newest version that is known here
 OLDEST = 34  # minor version that Linux 5.14 has
+RELEASES_IN_BACKGROUND = 45  # Before it, close(2) on a `fuseblk` mount may wait for RELEASE.
 
+DEVICE = "/dev/fuse"
 PAGE = 4096
 MAX_WRITE = 1 << 20  # bytes of a WRITE, and of the answer to a READ
 MAX_REQUEST = MAX_WRITE + PAGE  # bytes

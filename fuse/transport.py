@@ -35,6 +35,10 @@ class FuseTransport(ABC):
     async def wait_idle(self) -> None:
         """Wait until no request is queued or being handled."""
 
+    async def wait_page_writes(self) -> None:
+        """Wait until the dirty pages that the kernel is writing now have been handled."""
+        await self.wait_idle()
+
     def requests(self) -> dict[str, int]:
         """Return the number of requests by type, if the transport counts them."""
         return {}

@@ -26,16 +26,25 @@ async def write_back(
     mountpoint: str,
     wait_idle: Callable[[], Awaitable[None]],
     drop_pages: Callable[[], Awaitable[None]] | None = None,
+    *,
+    has_pages: bool = True,
 ) -> bool:
     """Wait until the kernel has sent all earlier writes; the mount must still be serving.
 
     `wait_idle` returns when all requests so far are answered. `drop_pages` returns when the kernel
     has dropped the pages of all open files. Returns False after `IDLE_TIMEOUT`.
+
+    Only a mount that `has_pages`, which may be dirty, gets a syncfs(2). That call also passes the
+    sync barrier, which takes long in an outage.
     """
     there = mounts_at(mountpoint)
     attached = there and there[-1].kind == KIND  # otherwise no path leads to the mount
-    if attached and (why := await run_visitor("sync", "--file-system", "--", mountpoint)):
-        log.warning("data written to open files may be lost: %s", why)
+    if (
+        has_pages
+        and attached
+        and (why := await run_visitor("sync", "--file-system", "--", mountpoint))
+    ):
+        log.warning("data written to open files may not be stored yet: %s", why)
     with trio.move_on_after(IDLE_TIMEOUT):
         await wait_idle()
         if drop_pages is not None:

@@ -46,7 +46,7 @@ ARG DFS_COMMIT
 RUN python3 -m pip --python /opt/dfs/bin/python install --no-cache-dir --no-deps --root /staged .
 
 FROM system
-RUN ln -s /opt/dfs/bin/mount.dfs /opt/dfs/bin/umount.fuse.dfs /sbin/ \
+RUN ln -s /opt/dfs/bin/mount.dfs /opt/dfs/bin/umount.fuse.dfs /opt/dfs/bin/umount.fuseblk.dfs /sbin/ \
  && useradd --uid 7400 --create-home --home-dir /var/lib/dfs dfs
 COPY --from=dependencies /opt/dfs /opt/dfs
 # A backup timer would end with its container, so the pod or service `backup` runs the policies.

@@ -127,6 +127,7 @@ services:
     stop_grace_period: 140s  # dirty data gets up to two minutes to reach the cluster
     cpu_shares: *weight
     devices: [/dev/fuse]
+    device_cgroup_rules: ["c 10:237 rwm", "b 7:* rwm"]  # a loop device makes sync and umount wait
     cap_drop: []
     cap_add: [SYS_ADMIN, LINUX_IMMUTABLE]
     security_opt: ["apparmor:unconfined"]

@@ -51,7 +51,9 @@ def set_mount_log_level(where: Path, level: str, seconds: float) -> Path:
     path = canonical(where)
     pids = serving(served_path(path))
     if not pids:
-        raise ConfigError(f"no dfs mount process serves {path}: `findmnt -t fuse.dfs` lists mounts")
+        raise ConfigError(
+            f"no dfs mount process serves {path}: `findmnt -t fuse.dfs,fuseblk.dfs` lists mounts"
+        )
     pids += [server for supervisor in pids for server in servers_of(supervisor)]
     until = SystemClock().time_ns() / 1e9 + seconds
     changed = [pid for pid in pids if change_log_level(pid, level, until)]

@@ -18,6 +18,7 @@ from dfs.block import growth, holding
 from dfs.block.device_queue import shorten_queue
 from dfs.block.filesystems import FILE_SYSTEMS, LOOP_FLAGS, SECTOR_SIZE
 from dfs.block.formatting import check_file_system, make_file_system
+from dfs.block.node_mount import new_node_mount
 from dfs.block.stack import DEVICE_NODE, BlockStack, size_limit_for, stack_over
 from dfs.errors import ConfigError, Corrupt, DfsError, InUse, NotFound
 from dfs.system import linux
@@ -118,7 +119,7 @@ def build(
             device = held.enter_context(_attached_image(volume, root, image_device, options))
             stack = BlockStack(device.device, image_device)
             if _wants_node(volume, options):
-                _mount_node(stack, device, target, os.fstat(root))
+                _mount_node(stack, device, target, os.fstat(root), writable=not options.read_only)
             else:
                 _mount_file_system(volume, device, target, options)
             if not options.read_only:
@@ -242,21 +243,23 @@ def _damaged(volume: BlockVolumeSpec, cause: str) -> Corrupt:
     )
 
 
-def _mount_node(stack: BlockStack, device: OpenLoop, target: Path, owner: os.stat_result) -> None:
-    """Mount a tmpfs with the device node, which thus is in the mount table and ends at a reboot.
+def _mount_node(
+    stack: BlockStack, device: OpenLoop, target: Path, owner: os.stat_result, *, writable: bool
+) -> None:
+    """Mount a directory with the node, which thus is in the mount table and ends at a reboot.
 
-    The tmpfs appears complete, and only after the kernel can no longer give the device to another
+    The mount appears complete, and only after the kernel can no longer give the device to another
     file. If this process dies in between, the image mount releases the device.
     """
-    tmpfs = linux.mount_detached("tmpfs", stack.raw_source)
+    directory = new_node_mount(stack, writable=writable)
     try:
-        os.chmod(".", 0o755, dir_fd=tmpfs)  # noqa: S103 - the node has its own mode
-        os.mknod(DEVICE_NODE, stat.S_IFBLK | 0o600, os.fstat(device.fd).st_rdev, dir_fd=tmpfs)
-        os.chown(DEVICE_NODE, owner.st_uid, owner.st_gid, dir_fd=tmpfs)
-        holding.hold(stack, tmpfs)
-        linux.attach_mount(tmpfs, target)
+        os.chmod(".", 0o755, dir_fd=directory)  # noqa: S103 - the node has its own mode
+        os.mknod(DEVICE_NODE, stat.S_IFBLK | 0o600, os.fstat(device.fd).st_rdev, dir_fd=directory)
+        os.chown(DEVICE_NODE, owner.st_uid, owner.st_gid, dir_fd=directory)
+        holding.hold(stack, directory)
+        linux.attach_mount(directory, target)
     except OSError:
         loop.detach(device.fd)
         raise
     finally:
-        os.close(tmpfs)
+        os.close(directory)

@@ -4,8 +4,8 @@ A mounted file system holds its device open, but a node does not. Two measures s
 
 - The device is set to stay without users, which outlasts every process of the mount.
 - `losetup --detach` undoes that setting, and frees a device that is not open. A *holder* process
-  therefore keeps it open. The holder waits for an inotify event of the node's tmpfs, which the
-  kernel sends when the last mount of that tmpfs has gone from the last mount namespace.
+  therefore keeps it open. The holder waits for an inotify event of the node's file system, which
+  the kernel sends when its last mount has gone from the last mount namespace.
 
 The mount process restores the setting, and replaces a holder that has died.
 """
@@ -29,14 +29,14 @@ _HOLDER = ("/bin/sh", "-c", "{ head -c1 <&3 & } 3<&0")
 _LOCK = Struct("hhqqi0q")  # struct flock
 
 
-def hold(stack: BlockStack, tmpfs: int) -> None:
-    """Keep the device until the tmpfs of this descriptor has ended. Raises `OSError`."""
+def hold(stack: BlockStack, directory: int) -> None:
+    """Keep the device until the file system of this descriptor has ended. Raises `OSError`."""
     with stack.opened() as device:
         if stack.loop.setting("autoclear"):
             loop.keep_attached(loop.OpenLoop(stack.loop, device))
         try:
             if _claim(device):
-                _start_holder(device, tmpfs)
+                _start_holder(device, directory)
         except (OSError, subprocess.CalledProcessError) as e:
             log.warning(
                 "no process holds %s open (%s), so `losetup --detach` would free it while it is"
@@ -50,10 +50,10 @@ def hold_again(stack: BlockStack) -> None:
     """`hold` the device if a target has its node. Raises `OSError`."""
     for target in filter(is_raw, stack.targets()):
         with contextlib.ExitStack() as held:
-            tmpfs = os.open(target.point, os.O_PATH)
-            held.callback(os.close, tmpfs)
-            if os.fstat(tmpfs).st_dev == loop.device_id(target.device):  # It is still mounted.
-                hold(stack, tmpfs)
+            directory = os.open(target.point, os.O_PATH)
+            held.callback(os.close, directory)
+            if os.fstat(directory).st_dev == loop.device_id(target.device):  # It is still mounted.
+                hold(stack, directory)
                 return
 
 
@@ -81,8 +81,8 @@ def _claim(device: int) -> bool:
     return True
 
 
-def _start_holder(device: int, tmpfs: int) -> None:
-    events = linux.watch_unmount(tmpfs)
+def _start_holder(device: int, directory: int) -> None:
+    events = linux.watch_unmount(directory)
     try:
         subprocess.run(  # noqa: S603 - programs of the system, named by our own code
             _HOLDER,

@@ -45,6 +45,8 @@ def divide(arguments: Iterable[str], *, may_pin: bool = False) -> tuple[list[str
         key = "noatime" if key == "no_relatime" else key
         if key in TargetOptions._fields:
             target[key] = True
+            if key == "device":
+                image.append(argument)
         elif flag not in IMPLIED:
             image.append(argument)
     if any(argument.startswith("--at=") for argument in image):

@@ -27,6 +27,7 @@ from dfs.system.vfs.mountinfo import (
 )
 
 DEVICE_NODE = "device"  # the only file in the target of a raw volume
+OVERLAY_ROOT = "/node"  # the directory that such a target shows, if it is an overlay
 _MARK = 0x6466_7300 << 32  # "dfs"
 _NUMBERS = 1 << 32
 _RAW_SOURCE = re.compile(r"dfs-block:(loop\d+):(\d+:\d+)")
@@ -37,6 +38,11 @@ def size_limit_for(image_device: str) -> int:
     return _MARK + fuse_connection(image_device)
 
 
+def barrier_size_limit_for(image_device: str) -> int:
+    """Return the size limit that marks the device of an image mount's sync barrier."""
+    return size_limit_for(image_device) + _NUMBERS
+
+
 class BlockStack(NamedTuple):
     """A loop device over an image mount. The methods see the caller's mount namespace."""
 
@@ -45,7 +51,7 @@ class BlockStack(NamedTuple):
 
     @property
     def raw_source(self) -> str:
-        """The source of the tmpfs that holds the device node of a raw volume."""
+        """The source of the mount that holds the device node of a raw volume."""
         return f"dfs-block:{self.loop.name}:{self.image_device}"
 
     def is_attached(self) -> bool:
@@ -94,7 +100,7 @@ def stack_over(image_device: str) -> BlockStack | None:
 
 def is_raw(target: MountEntry) -> bool:
     """Whether the target of a stack holds a device node instead of the image's file system."""
-    return target.kind == "tmpfs"
+    return target.kind in ("overlay", "tmpfs")
 
 
 def stack_of(target: MountEntry) -> BlockStack | None:

@@ -1,4 +1,4 @@
-"""`mount.dfs` and `umount.fuse.dfs`, the helpers that mount(8) and umount(8) call.
+"""`mount.dfs`, `umount.fuse.dfs` and `umount.fuseblk.dfs`, the helpers of mount(8) and umount(8).
 
 mount(8) passes the source, the directory and the options from /etc/fstab.  The helper translates
 them into a `dfs mount` command, skips the options that are meant for mount(8) or systemd, and

@@ -7,7 +7,7 @@ one pod gets it. Mounts can be stacked at a path, and the last of `mounts_at` is
 bind mount has the device number of its source. A *fenced* mount has been cut off from its volume,
 and its programs must not continue on a new mount (../mountservice/README.md).
 
-The staged mount of a block volume is its ext4 or XFS. That of a raw volume is a tmpfs with the
+The staged mount of a block volume is its ext4 or XFS. That of a raw volume is a mount with the
 device node, which is bound onto a target that is a file.
 """
 

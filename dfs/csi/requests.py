@@ -21,7 +21,7 @@ from dfs.volume.parameters import PARAMETERS, parse_params
 log = logging.getLogger(__name__)
 
 
-KINDS = ("", "dfs", "fuse.dfs")  # the values of fs_type for an ordinary volume
+KINDS = ("", "dfs", "fuse.dfs", "fuseblk.dfs")  # the values of fs_type for an ordinary volume
 # The mount for each access mode: (exclusive, read-only).
 MODES = {
     "SINGLE_NODE_WRITER": (True, False),

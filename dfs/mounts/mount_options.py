@@ -151,13 +151,9 @@ MOUNT_OPTIONS = (
     _switch(
         "durable-close",
         "Make close wait until the file is durable, as fsync does. This slows down writing many"
-        " small files.",
+        " small files. A mount without a loop device, such as one without root, always does this.",
     ),
-    MountOptionSpec(
-        "syncfs",
-        "Make sync and syncfs wait until all changes are durable. Needs root, a loop device and"
-        " Linux 6.18. The mount then has the type fuseblk.dfs.",
-    ),
+    MountOptionSpec("syncfs", "No effect, because sync and syncfs wait by default."),
     _switch(
         "hard",
         "Wait out an outage of the cluster, however long it lasts, which is the default. On a soft"

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from dfs.block.stack import OVERLAY_ROOT, stack_of
 from dfs.system.vfs.mountinfo import KIND, MountEntry
 
 DELETED = "//deleted"  # ends the root of a mount whose directory entry the kernel has dropped
@@ -50,6 +51,8 @@ def root_of(mount: MountEntry) -> str:
 
     A failed lookup in a dead dfs mount marks a directory as deleted although it still exists.
     """
+    if mount.kind == "overlay" and stack_of(mount):  # No mount shows the rest of it.
+        return mount.root.removeprefix(OVERLAY_ROOT) or "/"
     return mount.root.removesuffix(DELETED) if mount.kind == KIND else mount.root
 
 
@@ -82,7 +85,7 @@ def _origin(mount: MountEntry, ours: Sequence[MountEntry]) -> MountEntry | None:
     if root.endswith(DELETED):
         return None
     same = (m for m in ours if m.device == mount.device and not covered(m, ours))
-    return next((m for m in same if relative(root, m.root) is not None), None)
+    return next((m for m in same if relative(root, root_of(m)) is not None), None)
 
 
 def updated(

@@ -13,7 +13,7 @@ import select
 TCP_NOTSENT_LOWAT = 25  # <linux/tcp.h>
 RWF_DONTCACHE = 128  # <linux/fs.h>
 _PR_SET_CHILD_SUBREAPER, _PR_SET_IO_FLUSHER = 36, 57  # <linux/prctl.h>
-_SYNC_FILE_RANGE_WAIT_BEFORE = 1  # <linux/fs.h>
+_SYNC_FILE_RANGE_WAIT_BEFORE, _SYNC_FILE_RANGE_WRITE = 1, 2  # <linux/fs.h>
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438
@@ -86,16 +86,6 @@ def lock_memory(start: int, length: int) -> None:
     _checked(_libc.mlock(ctypes.c_void_p(start), ctypes.c_size_t(length)))
 
 
-def pin_mount_namespace() -> None:
-    """Keep this process's mount namespace until the kernel has closed all files of the process.
-
-    The last process of a namespace otherwise unmounts before its files are closed. The unmount of
-    a `fuseblk` mount waits for a reply while its FUSE device is open, so it would never end. The
-    same holds for a file system on an image that this process serves.
-    """
-    os.open("/proc/self/ns/mnt", os.O_RDONLY)
-
-
 def cached_device(path: str | os.PathLike[str]) -> str:
     """The major:minor of a file, without a request to its file system; raises `OSError`."""
     result = ctypes.create_string_buffer(_STATX_SIZE)
@@ -120,10 +110,19 @@ def syncfs(fd: int) -> None:
     _checked(_libc.syncfs(fd))
 
 
-def check_writeback(fd: int) -> None:
-    """Raise the `OSError` of a failed write-back of this file, without flushing the disk."""
+def check_writeback(fd: int, start: int = 0) -> None:
+    """Raise the `OSError` of a failed write-back of this file, without flushing the disk.
+
+    The call waits for the running write-backs from the offset `start` on.
+    """
+    rest = ctypes.c_int64(start), ctypes.c_int64(0)
+    _checked(_libc.sync_file_range(fd, *rest, _SYNC_FILE_RANGE_WAIT_BEFORE))
+
+
+def start_writeback(fd: int) -> None:
+    """Begin to write the dirty pages of a file; raises `OSError`."""
     whole = ctypes.c_int64(0)
-    _checked(_libc.sync_file_range(fd, whole, whole, _SYNC_FILE_RANGE_WAIT_BEFORE))
+    _checked(_libc.sync_file_range(fd, whole, whole, _SYNC_FILE_RANGE_WRITE))
 
 
 def unmount(target: os.PathLike[str]) -> None:
@@ -136,12 +135,12 @@ def detach_mount(target: os.PathLike[str]) -> None:
     _checked(_libc.umount2(os.fsencode(target), _MNT_DETACH | _UMOUNT_NOFOLLOW))
 
 
-def mount_detached(kind: str, source: str = "") -> int:
+def mount_detached(kind: str, source: str = "", settings: dict[str, str] | None = None) -> int:
     """The descriptor of the root of a kernel file system, which appears in no mount table."""
     context = _checked(_libc.syscall(_FSOPEN, kind.encode(), _FS_CLOEXEC))
     try:
-        if source:
-            setting = (_FSCONFIG_SET_STRING, b"source", os.fsencode(source))
+        for key, value in (({"source": source} if source else {}) | (settings or {})).items():
+            setting = (_FSCONFIG_SET_STRING, key.encode(), os.fsencode(value))
             _checked(_libc.syscall(_FSCONFIG, context, *setting, 0))
         _syscall(_FSCONFIG, context, _FSCONFIG_CMD_CREATE, 0, 0, 0)
         return _syscall(_FSMOUNT, context, _FS_CLOEXEC, 0)
@@ -150,7 +149,7 @@ def mount_detached(kind: str, source: str = "") -> int:
 
 
 def clone_mount(directory: int) -> int:
-    """COMPAT(0.6): the descriptor of a bind mount of a directory, which is in no mount table."""
+    """The descriptor of a bind mount of a directory, which is in no mount table."""
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_EMPTY_PATH
     return _checked(_libc.syscall(_OPEN_TREE, directory, b"", flags))
 

@@ -12,6 +12,7 @@ from dfs.client.history.browsing import TOP
 from dfs.client.posix.permissions import FilePermissions
 from dfs.errors import FsError
 from dfs.fuse import binding
+from dfs.fuse.barrier.waiting import SyncBarrier
 from dfs.fuse.binding import EntryAttributes
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.validity import SHORT
@@ -59,6 +60,7 @@ class HandlerBase(binding.Operations):
         acls: bool = False,
         enforce_acls: bool = False,
         on_target: Callable[[int], None] | None = None,
+        barrier: SyncBarrier | None = None,
     ) -> None:
         """Serve `fs`; `forms` comes from the transport.
 
@@ -87,6 +89,7 @@ class HandlerBase(binding.Operations):
         elif claims is not None:
             self._writer_guard = DatabaseWriterGuard(fs, claims)
         self.killed_callers = KilledCallers(fs.outages.is_waiting) if fs.session.hard else None
+        self.barrier = barrier or SyncBarrier(fs)
         self.idle_commits = IdleCommits(fs)
         self.enable_acl = enforce_acls or acls  # the name that pyfuse3 reads
         self._xattrs = MountXattrs(fs, cache, xattrs or acls, self.enable_acl, sets_acls=acls)

@@ -21,13 +21,11 @@ from dfs.fuse.handlers.base import HandlerBase
 from dfs.fuse.handlers.wrapper import fuse_handler
 from dfs.fuse.processes.visitor import is_visitor
 from dfs.fuse.protocol import PAGE, UNCACHED
-from dfs.fuse.upload_waits import move_on_unless_uploading
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16  # of fallocate(2)
 SEEK_WAIT = 1.0  # seconds that a search for data or holes waits for the kernel's dirty pages
 READ_WAIT = 1.0  # seconds that a WRITE waits for the READs that have overtaken it
 WRITE_BACK_WAIT = 0.02  # seconds that a WRITE of unknown origin waits for the drop of its pages
-SYNC_WAIT = 30.0  # seconds that SYNCFS may stall, because a `sync` of the machine waits for it
 
 _ENOSYS = FUSEError(errno.ENOSYS)
 
@@ -402,11 +400,6 @@ class ContentHandlers(HandlerBase):
 
     @fuse_handler
     async def syncfs(self, ctx: FuseCaller) -> None:
-        """SYNCFS: make all acknowledged changes durable, or fail after a stall of `SYNC_WAIT`."""
-        self.idle_commits.disable()
-        if self._fs.read_only or is_visitor(ctx.pid):  # A visitor only collects dirty pages.
-            return
-        with move_on_unless_uploading(SYNC_WAIT, self._fs.files.uploads) as limit:
-            await self._fs.sync()
-        if limit.cancelled_caught:
-            raise fs_error(errno.EIO, f"the changes are not durable after {SYNC_WAIT:g} s")
+        """SYNCFS or DESTROY: make all acknowledged changes durable."""
+        if not (self._fs.read_only or is_visitor(ctx.pid)):  # A visitor only collects dirty pages.
+            await self.barrier.wait()

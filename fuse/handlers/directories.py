@@ -66,7 +66,7 @@ class DirectoryHandlers(HandlerBase):
 
     @fuse_handler
     async def fsyncdir(self, fh: int, _datasync: bool) -> None:
-        """FSYNCDIR. On the mount's root it stands in for syncfs(2), which few kernels pass on."""
+        """FSYNCDIR. On the mount's root it stands in for syncfs(2), even without a barrier."""
         if fh == REMOVED:  # which has nothing left to sync
             return
         # The root has no name in the inode table.

@@ -1,6 +1,6 @@
-"""Committing at once when the mount falls idle, for kernels that do not pass on syncfs(2).
+"""Committing at once when the mount falls idle, if it has no sync barrier.
 
-Such a kernel returns from `sync` and `syncfs` without a request. All that the mount can notice is
+The kernel then returns from `sync` and `syncfs` without a request. All that the mount can notice is
 that the requests have stopped. It then stops waiting for further changes to join the commit.
 
 A busy program also pauses, and a commit in each pause would multiply the commits. So a commit that
@@ -83,7 +83,7 @@ class IdleCommits:
         self._now = current_clock()
 
     def disable(self) -> None:
-        """Note that the kernel passes on syncfs(2)."""
+        """Note that sync(2) and syncfs(2) wait for the mount."""
         self._needed = False
 
     def after_reply(self) -> None:

@@ -15,6 +15,7 @@ equals `HISTORY_INO`, is the inode of `.snapshots`, and all higher numbers are i
 from collections.abc import Callable
 from typing import TypedDict
 
+from dfs.fuse.barrier.waiting import SyncBarrier
 from dfs.fuse.handlers.contents import ContentHandlers
 from dfs.fuse.handlers.directories import DirectoryHandlers
 from dfs.fuse.handlers.guarded import GuardedHandlers
@@ -32,6 +33,7 @@ class HandlerOptions(TypedDict, total=False):
     acls: bool
     enforce_acls: bool
     on_target: Callable[[int], None] | None
+    barrier: SyncBarrier | None
 
 
 class Operations(NameHandlers, GuardedHandlers, ContentHandlers, DirectoryHandlers):

@@ -16,7 +16,7 @@ import contextlib
 import logging
 import socket
 import subprocess
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from itertools import count
 from pathlib import Path
 
@@ -59,7 +59,7 @@ class ImageDuties:
             fs.session.set_upload_probe(is_self_uploading)
             fs.session.on_change(self._note_change)
 
-    async def run(self, stop: Callable[[], None], *, has_predecessor: bool) -> None:
+    async def run(self, stop: Callable[[], Awaitable[None]], *, has_predecessor: bool) -> None:
         """Look after the stack, and call `stop` when it is gone."""
         async with trio.open_nursery() as nursery:
             if has_predecessor:
@@ -80,7 +80,7 @@ class ImageDuties:
                 await self._wait_until_unused(stack)
             nursery.cancel_scope.cancel()
         log.info("no loop device uses the image: unmounting")
-        stop()
+        await stop()
 
     async def _keep_held(self, stack: BlockStack) -> None:
         """Restore what `dfs.block.holding` has set up for a raw device."""

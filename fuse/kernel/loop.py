@@ -69,6 +69,8 @@ log = logging.getLogger(__name__)
 WORKERS = 64  # requests that are being handled at once
 RELIEF = 0.05  # seconds between the checks why all workers are blocked
 STREAK = 16  # requests taken in a row before other tasks get a turn
+MAX_QUEUED = 4096  # requests: one for each waiting thread, and those in the background
+QUEUE_POLL = 0.002  # seconds
 REPLAY_WAIT = 2.0  # seconds that new requests wait for those that another process had read
 _JOIN = 4096  # replies up to this size are copied behind their header, which is cheaper
 _GONE = (errno.ENOENT, errno.ENODEV, errno.ECONNABORTED)  # the reply is no longer awaited
@@ -198,6 +200,12 @@ class RequestLoop:
             self._idle_event = trio.Event()
             await self._idle_event.wait()
 
+    async def wait_taken(self) -> None:
+        """Wait until the requests that are queued now have been read, even if more follow."""
+        enough = sum(self._counts) + MAX_QUEUED
+        while not self._stopped and self._poll.poll(0) and sum(self._counts) < enough:  # noqa: ASYNC110 - an event would cost each request
+            await trio.sleep(QUEUE_POLL)
+
     async def wait_request(self) -> None:
         """Wait until the device is readable, which does not guarantee a request."""
         await self._poller.wait_readable(self.device)
@@ -220,7 +228,8 @@ class RequestLoop:
         """Replay the previous process's unanswered requests before any newer one is read."""
         pending = []
         for request in self._requests.inherited():
-            if self._is_pending(request):
+            is_release = wire.HEAD.unpack_from(request)[OPCODE] == Opcode.RELEASE
+            if self._is_pending(request) or (is_release and self._close_awaits_release()):
                 pending.append(request)
             else:
                 self._requests.answered(wire.HEAD.unpack_from(request)[UNIQUE])
@@ -361,6 +370,8 @@ class RequestLoop:
                     wait = next(serving.__await__(), None)
                     if wait is not None:
                         self._hand_over_listener(opcode)
+                        if opcode == Opcode.RELEASE and self._close_awaits_release():
+                            self.reply_early(head[UNIQUE], 0)
                         await resume(serving, wait)
             else:
                 if opcode != Opcode.INTERRUPT:
@@ -373,6 +384,10 @@ class RequestLoop:
                 await trio.lowlevel.checkpoint()
         self._workers -= 1
         self._wake_wait_idle()
+
+    def _close_awaits_release(self) -> bool:
+        """Return whether a RELEASE that blocks needs an early reply. No kill ends that wait."""
+        return self.agreement.minor < wire.RELEASES_IN_BACKGROUND
 
     async def _sleep(self) -> None:
         self._waited += 1
@@ -522,7 +537,7 @@ class RequestLoop:
                 del self._cancel_scopes[unique]
 
     def reply_early(self, unique: int, error: int) -> None:
-        """Fail a request whose handler still runs. The kernel ignores its later reply."""
+        """Answer a request whose handler still runs. The kernel ignores its later reply."""
         try:
             os.write(self.device, _pack_header(_HEADER, -error, unique))
         except OSError as e:

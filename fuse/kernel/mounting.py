@@ -2,7 +2,7 @@
 
 The options are those of libfuse: `ro`, `noexec`, `noatime`, `dev`, `suid`, `allow_other`,
 `default_permissions`, `fsname=` (the source) and `subtype=`, which /proc/mounts shows as
-`fuse.SUBTYPE`. With `blkdev`, it is `fuseblk.SUBTYPE`; see `dfs.fuse.kernel.block_device`.
+`fuse.SUBTYPE`. With `blkdev=NUMBER`, it is `fuseblk.SUBTYPE`, on the block device of that number.
 """
 
 import contextlib
@@ -13,12 +13,13 @@ import socket
 import subprocess
 from collections.abc import Collection
 from functools import partial
+from mmap import PAGESIZE
 
 from dfs.errors import ConfigError
-from dfs.fuse.kernel import block_device
+from dfs.fuse.kernel.block_device import mount_by_name
+from dfs.fuse.protocol import DEVICE
 from dfs.system.vfs.mountinfo import has_block_device, mounts_at
 
-DEVICE = "/dev/fuse"
 HELPER = "fusermount3"  # a setuid program from Debian's package fuse3
 HELPER_TIMEOUT = 20.0  # seconds that it may take
 MS_RDONLY, MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_NOATIME = 1, 2, 4, 8, 1024
@@ -30,8 +31,6 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 def mount(mountpoint: str, options: Collection[str]) -> int:
     """Mount on a directory and return the open FUSE device; raise `ConfigError` on failure."""
-    if "blkdev" in options:
-        block_device.check_support()
     try:
         device = os.open(DEVICE, os.O_RDWR | os.O_CLOEXEC)
     except PermissionError:  # the helper can open the device
@@ -40,13 +39,12 @@ def mount(mountpoint: str, options: Collection[str]) -> int:
         raise ConfigError(f"cannot mount on {mountpoint}: {DEVICE}: {e.strerror}") from e
     try:
         error = _mount(device, mountpoint, options)
-    except ConfigError:
-        os.close(device)
-        raise
+    except OSError as e:
+        error = e.errno or errno.EIO
     if not error:
         return device
     os.close(device)
-    if error != errno.EPERM or "blkdev" in options:
+    if error != errno.EPERM or any(option.startswith("blkdev=") for option in options):
         raise ConfigError(f"cannot mount on {mountpoint}: {os.strerror(error)}")
     return _mount_by_helper(mountpoint, options)
 
@@ -55,7 +53,7 @@ def _mount(device: int, mountpoint: str, options: Collection[str]) -> int:
     """Call mount(2); returns its errno, or 0."""
     flags = MS_NOSUID | MS_NODEV
     words = [f"fd={device}", "rootmode=40000", f"user_id={os.getuid()}", f"group_id={os.getgid()}"]
-    named = {"fsname": "fuse", "subtype": ""}
+    named = {"fsname": "fuse", "subtype": "", "blkdev": ""}
     for option in sorted(options):
         key, _, value = option.partition("=")
         if key in named:
@@ -64,7 +62,7 @@ def _mount(device: int, mountpoint: str, options: Collection[str]) -> int:
             flags |= _FLAGS[key]
         elif key in _CLEARED_FLAGS:
             flags &= ~_CLEARED_FLAGS[key]
-        elif key != "blkdev":
+        else:
             words.append(option)
 
     def mount_as(kind: str, source: str) -> int:
@@ -73,8 +71,9 @@ def _mount(device: int, mountpoint: str, options: Collection[str]) -> int:
             return ctypes.get_errno()
         return 0
 
-    if "blkdev" in options:
-        return block_device.mount_on_loop(named["fsname"], partial(mount_as, "fuseblk"))
+    if number := named["blkdev"]:
+        words.append(f"blksize={PAGESIZE}")  # A change of the size would wait for the device.
+        return mount_by_name(int(number), named["fsname"], partial(mount_as, "fuseblk"))
     return mount_as("fuse", named["fsname"])
 
 

@@ -17,6 +17,7 @@ from dfs.base.codec import Buffer
 from dfs.client.data.writing.writeback import MAX_SHORT_WRITE
 from dfs.errors import DfsError
 from dfs.fuse import protocol as wire
+from dfs.fuse.barrier.page_writes import PageWrites
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.validity import ListingCache
 from dfs.fuse.callers import Requester
@@ -117,6 +118,7 @@ class RequestDecoder:
         self._keep = keep
         self._operations = operations
         self._agreed = agreed
+        self.page_writes = PageWrites()
 
     def table(self) -> list[Handler | None]:
         """Return the methods by opcode; the loop answers ENOSYS where there is none."""
@@ -394,8 +396,10 @@ class RequestDecoder:
         if caller is not None:  # The write-back of pages carries no flags.
             self._operations.cache.appends.set_flags(handle, flags, head[PID])
             self._operations.cache.direct_reads.set_flags(handle, flags)
-        written = await self._operations.write(handle, offset, data, caller, kill, flags)
-        return wire.WRITE_OUT.pack(written)
+        writing = self._operations.write(handle, offset, data, caller, kill, flags)
+        if caller is None:
+            return wire.WRITE_OUT.pack(await self.page_writes.serve(len(data), writing))
+        return wire.WRITE_OUT.pack(await writing)
 
     async def flush(self, head: Head, body: memoryview) -> Buffer:
         """Close one descriptor, which also ends its process's range locks on the file."""
@@ -445,6 +449,8 @@ class RequestDecoder:
         """Make the whole file system durable."""
         await self._operations.syncfs(_caller(head))
         return _EMPTY
+
+    destroy = syncfs  # The last unmount of a `fuseblk` mount waits for it, and then disconnects.
 
     async def fallocate(self, head: Head, body: memoryview) -> Buffer:
         """Extend a file, or clear a range of it."""
@@ -542,4 +548,5 @@ INTERRUPTIBLE = frozenset({Opcode.SETLKW})  # can wait indefinitely, until a sig
 # Their handlers may have the kernel write pages or fetch attributes, and wait for those requests.
 NESTING = frozenset(
     {Opcode.LSEEK, Opcode.SETATTR, Opcode.SETLK, Opcode.RENAME, Opcode.RENAME2, Opcode.LINK}
+    | {Opcode.SYNCFS, Opcode.DESTROY}
 )

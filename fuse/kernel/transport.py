@@ -12,6 +12,7 @@ from dfs.base.codec import Buffer
 from dfs.base.histogram import LatencyHistogram
 from dfs.fuse import notifications
 from dfs.fuse import protocol as wire
+from dfs.fuse.barrier.page_writes import PageWrites
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.cache.pages.trusted_pages import TrustedPages
 from dfs.fuse.handlers.operations import Operations
@@ -44,6 +45,7 @@ class KernelTransport(FuseTransport):
     forms = replies.FORMS
     _loop: RequestLoop | None = None
     _mountpoint = ""
+    _page_writes: PageWrites  # from `adopt` on
 
     def __init__(self, buffer: RequestBuffer | None = None) -> None:
         """`--survive` passes a `buffer` that keeps requests for the next process."""
@@ -57,6 +59,7 @@ class KernelTransport(FuseTransport):
         """Prepare to serve a device that is already mounted."""
         keep = bytes if self._buffer is None else self._buffer.keep
         requests = RequestDecoder(operations, self.agreed, keep)
+        self._page_writes = requests.page_writes
         self.device = device
         self._mountpoint = mountpoint
         table = requests.table()
@@ -129,6 +132,11 @@ class KernelTransport(FuseTransport):
         """Wait for the workers."""
         if self._loop is not None:
             await self._loop.wait_idle()
+
+    async def wait_page_writes(self) -> None:
+        """Wait for the WRITE requests of the dirty pages that the kernel is writing now."""
+        if self._loop is not None:
+            await self._page_writes.wait(self._loop.wait_taken)
 
     def requests(self) -> dict[str, int]:
         """Return the loop's request counts."""

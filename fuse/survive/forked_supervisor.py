@@ -26,6 +26,7 @@ from dfs.fuse.survive.supervisor import (
 from dfs.mounts.stop_order import END_NOW, waits_for_containers
 from dfs.system.command_line import set_command_line
 from dfs.system.forks import close_all_except, fork
+from dfs.system.network.unix_sockets import close_queued, queued_descriptors
 
 # Additional seconds for restarts after a failed takeover.  Its likely cause is that the same
 # upgrade has just stopped a daemon, which the old mount process would have survived.
@@ -69,7 +70,9 @@ class ForkedSupervisor(MountSupervisor):
         """Make `run` continue the mount of the process in the pid file; raises `DfsError`."""
         self._predecessor, offer = takeover.request_offer(pid_file)
         os.close(self._handoff_log)
-        self._device_number, self._handoff_log, self._device, self._session_file = offer
+        self._device_number, self._handoff_log, self._device, self._session_file = offer[:4]
+        if offer.barrier:
+            self._keep_barrier(offer.barrier)
         self._down_since = time.monotonic()
 
     def _start(self, spare: SpareProcess, *, serves: bool) -> int:
@@ -132,12 +135,16 @@ class ForkedSupervisor(MountSupervisor):
                 self._drop_successor()
         elif self._listener and self._listener in readable:
             held = self._handoff_log, self._device, self._session_file
+            barrier = queued_descriptors(self._child_socket.fileno())
             try:
                 self._successor, _ = self._listener.accept()
-                takeover.MountOffer(self._device_number, *held).send(self._successor)
+                takeover.MountOffer(self._device_number, *held, barrier).send(self._successor)
             except OSError as e:
                 report(f"cannot offer the mount to another container: {e}")
                 self._drop_successor()
+            finally:
+                for descriptor in barrier:
+                    os.close(descriptor)
 
     def _drop_successor(self) -> None:
         if self._successor is not None:
@@ -174,6 +181,7 @@ class ForkedSupervisor(MountSupervisor):
         """
         set_command_line(["dfs-supervisor", "(exiting)"])
         os.close(self._device)
+        close_queued(self._child_socket.fileno())
         self._spare.close()
         end = time.monotonic() + START_TIMEOUT
         with contextlib.suppress(ChildProcessError):  # it has been reaped already

@@ -44,6 +44,7 @@ class RecordKind(IntEnum):
     PROCESS_COUNT = 15  # how many processes have used the log
     SESSION_FILE_PATH = 18
     ROOT = 19  # the mount's root inode and the ID of its volume
+    DURABLE_CLOSE = 80  # the mount has had a durable `close` from the start, for lack of a barrier
     # lock_log
     LOCKS = 20  # the locks on one file
     HANDLE_LOCKS = 21  # the lock owners that have used one handle

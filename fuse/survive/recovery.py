@@ -17,7 +17,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from struct import Struct
@@ -48,6 +48,7 @@ from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions, is_unbroken
 from dfs.fuse.survive.spares import SupervisorHandoff, exit_with_supervisor
 from dfs.fuse.survive.supervisor import (
+    BARRIER,
     END,
     MOUNTED,
     SERVING,
@@ -56,10 +57,12 @@ from dfs.fuse.survive.supervisor import (
     UNAVAILABLE,
 )
 from dfs.fuse.survive.takeover import cancel_recovery_timeout
+from dfs.system.network.unix_sockets import close_queued, queued_descriptors
 from dfs.volume.grants.evictions import rules_out_writers, self_eviction
 
 log = logging.getLogger(__name__)
 
+KEEP_TIMEOUT = 10.0  # seconds
 _WORD = Struct("@Q")
 
 
@@ -216,6 +219,26 @@ class MountRecovery:
         await self._inodes.repin(cache)
         self._crashes.restore()
         self._restored.set()
+
+    def inherited_barrier(self) -> list[int]:
+        """Return copies of the barrier's descriptors, if the supervisor keeps any."""
+        return queued_descriptors(self._socket.fileno())
+
+    async def keep_barrier(self, descriptors: Sequence[int]) -> None:
+        """Have the supervisor keep the barrier's descriptors, and wait until it does."""
+        socket.send_fds(self._socket, [BARRIER], descriptors)
+        with trio.move_on_after(KEEP_TIMEOUT):  # COMPAT(0.7): its supervisor ignores the message.
+            await trio.lowlevel.wait_readable(self._socket)
+
+    def continue_durable_close(self) -> bool:
+        """Record a durable `close` for a new mount. Return whether the mount began with one."""
+        if self.device < 0:
+            self.log.put(RecordKind.DURABLE_CLOSE, 0, b"1")
+        return self.log.first(RecordKind.DURABLE_CLOSE) is not None
+
+    def drop_barrier(self) -> None:
+        """Close the supervisor's copies of the barrier's descriptors."""
+        close_queued(self._socket.fileno())
 
     def request_last_sweep(self) -> None:
         """Ask the supervisor to drop the cached pages if it gives the mount up."""

@@ -31,6 +31,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from dfs.block.memory import ReclaimProtection
@@ -39,6 +40,9 @@ from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
 from dfs.system import linux
 from dfs.system.linux import is_disconnected
 from dfs.system.memory.oom import OWN_CGROUP, GroupKillSwitch
+from dfs.system.network.unix_sockets import MAX_QUEUED, close_queued, queued_descriptors
+from dfs.system.vfs.mountinfo import has_block_device
+from dfs.system.vfs.namespace_pin import pin_mount_namespace
 
 RESTART_TIMEOUT = 15.0  # seconds without a serving process, after which no further one is started
 # The same, after which a process that is still starting is killed.  It may have to wait for a
@@ -57,6 +61,9 @@ SPARE_DELAY = 60.0  # seconds after which a dead spare is replaced
 # `dfs.fuse.session_files`, and LOADED the process ID of a spare.  END asks to end the mount.
 MOUNTED, SESSION_FILE, SERVING, END, LOADED = b"m", b"t", b"s", b"e", b"l"
 TRUSTS_PAGES = b"p"  # The kernel would go on serving the cached pages after the mount has ended.
+# It carries the descriptors of `dfs.fuse.barrier.device`. The supervisor sends them back, and each
+# process copies them from that message, which stays in the queue until the mount ends.
+BARRIER = b"b"
 PROCESS_NAME = b"dfs-serves"  # of the serving process, as `ps` shows it
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
@@ -158,8 +165,7 @@ class MountSupervisor:
         self._group_kill = GroupKillSwitch(report) if os.environ.get(OWN_CGROUP) == "1" else None
         self._reclaim = ReclaimProtection(report) if "--image" in self._command else None
         linux.become_subreaper()
-        if "--syncfs" in self._command or "--image" in self._command:
-            linux.pin_mount_namespace()
+        pin_mount_namespace()
         self._woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
         for number in (signal.SIGCHLD, signal.SIGUSR1, *stop_signals()):
@@ -248,6 +254,8 @@ class MountSupervisor:
             if self._stop_requested and may_stop and not self._stop_sent:
                 self._stop_sent = True
                 self._signal(self._stop_signal)
+            if self._device >= 0 and is_disconnected(self._device):
+                self._end_barrier()
             if self._uptime() >= 0:
                 self._while_serving()
             elif self._timed_out(START_TIMEOUT) and self._waits_for_cluster():
@@ -360,11 +368,13 @@ class MountSupervisor:
             while os.read(self._woken, 4096):
                 pass
         while select.select([self._socket.fileno()], [], [], 0)[0]:
-            message, descriptors, _, _ = socket.recv_fds(self._socket, 4096, 1)
+            message, descriptors, _, _ = socket.recv_fds(self._socket, 4096, MAX_QUEUED)
             if message[:1] == MOUNTED:
                 self._device, self._device_number = descriptors[0], message[1:].decode()
             elif message == SESSION_FILE:
                 self._session_file = descriptors[0]
+            elif message == BARRIER:
+                self._keep_barrier(descriptors)
             elif message == SERVING:
                 self._on_serving()
             elif message == END:
@@ -375,6 +385,18 @@ class MountSupervisor:
                 pid, call_socket = map(int, message[1:].split())
                 new = self._upgrade
                 (new if new and call_socket == new.child_end.fileno() else self._spare).loaded(pid)
+
+    def _keep_barrier(self, descriptors: Sequence[int]) -> None:
+        socket.send_fds(self._socket, [BARRIER], descriptors)
+        for descriptor in descriptors:
+            os.close(descriptor)
+
+    def _end_barrier(self) -> None:
+        """After `umount -f`, the kernel waits for the barrier, even if no process is running."""
+        if barrier := queued_descriptors(self._child_socket.fileno(), remove=True):
+            for descriptor in barrier:
+                os.close(descriptor)
+            self._signal(signal.SIGCONT)
 
     def _uptime(self) -> float:
         """Seconds since the current process began to serve; -1 before that."""
@@ -398,10 +420,11 @@ class MountSupervisor:
         table = Path("/proc/self/mountinfo").read_text(errors="surrogateescape")
         still_mounted = is_mounted(self._device, self._device_number, self._command[-1], table)
         os.close(self._device)
+        close_queued(self._child_socket.fileno())  # The unmount would wait for the barrier.
         if not still_mounted:
             return False
         tool = ["umount", "-c", "-i", "-l"] if os.geteuid() == 0 else ["fusermount3", "-u", "-z"]
-        if "--syncfs" in self._command and os.geteuid() == 0:
+        if has_block_device(self._device_number):
             tool.append("-f")  # It would wait for a killed process that cannot close the device.
         subprocess.run([*tool, "--", self._command[-1]], check=False)  # noqa: S603 - the system's own
         return True

@@ -15,6 +15,7 @@ the predecessor keeps the mount, and starts a mount process again if necessary.
 import contextlib
 import signal
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from dfs.client.opening import find_volume, granted_volumes
 from dfs.client.volumes.usage import survey
 from dfs.errors import ConfigError, DfsError, Forbidden
 from dfs.fuse.survive.handoff_log import mark_offered, readable
-from dfs.system.network.unix_sockets import listen_in_place, short_path
+from dfs.system.network.unix_sockets import MAX_QUEUED, listen_in_place, short_path
 
 # Different releases exchange these messages.  OFFER has the protocol's version.
 OFFER, RELEASE, RELEASED, DONE = b"dfs-takeover 1 ", b"release", b"released", b"done"
@@ -42,11 +43,13 @@ class MountOffer(NamedTuple):
     log: int
     device: int
     session_file: int = -1
+    barrier: Sequence[int] = ()  # Only a mount with a session file has one.
 
     def send(self, successor: socket.socket) -> None:
         """Send OFFER; raises `OSError`."""
         mark_offered(self.log)
-        descriptors = [fd for fd in (self.log, self.device, self.session_file) if fd >= 0]
+        held = self.log, self.device, self.session_file, *self.barrier
+        descriptors = [fd for fd in held if fd >= 0]
         socket.send_fds(successor, [OFFER + self.device_number.encode()], descriptors)
 
 
@@ -70,7 +73,7 @@ def request_offer(pid_file: Path) -> tuple[socket.socket, MountOffer]:
     try:
         with short_path(pid_file.with_suffix(".sock")) as address:
             connection.connect(address)
-        message, descriptors, _, _ = socket.recv_fds(connection, 256, 3)
+        message, descriptors, _, _ = socket.recv_fds(connection, 256, MAX_QUEUED)
     except OSError as e:
         raise DfsError(f"its supervisor process does not offer it ({e})") from e
     if not message.startswith(OFFER) or not readable(descriptors[0]):
@@ -78,7 +81,9 @@ def request_offer(pid_file: Path) -> tuple[socket.socket, MountOffer]:
             "it runs a release that cannot hand it to this one: stop the containers that use it"
         )
     connection.settimeout(None)
-    return connection, MountOffer(message.removeprefix(OFFER).decode(), *descriptors)
+    log, device, *more = descriptors
+    number = message.removeprefix(OFFER).decode()
+    return connection, MountOffer(number, log, device, next(iter(more), -1), more[1:])
 
 
 async def check_volume(cluster: Cluster, volume: str, *, writable: bool) -> None:

@@ -5,6 +5,7 @@ import secrets
 import shlex
 
 from tests.guest import manual
+from tests.guest.writers import MOUNT_TYPES
 
 UNIT_MOUNT = "/mnt/dfs/photos"
 FSTAB_MOUNTS = ("/mnt/photos", "/var/lib/postgresql")
@@ -37,7 +38,7 @@ class Server:
     def mount_with_unit(self):
         self.follow(manual.MOUNT_UNIT)
         self.guest.run(
-            f"findmnt --types fuse.dfs {UNIT_MOUNT}; mkdir summer\n"
+            f"findmnt --types {MOUNT_TYPES} {UNIT_MOUNT}; mkdir summer\n"
             "head -c 6M /dev/urandom | split --bytes=256K - summer/\n"
             f"cp -r summer {UNIT_MOUNT}; sync {UNIT_MOUNT}/summer/*"
         )
@@ -81,7 +82,7 @@ class Server:
         """Write and sync a file that contains its own name, and return that name."""
         name = secrets.token_hex(4)
         self.guest.run(
-            f"findmnt -nt fuse.dfs {mount}; cd {mount}; echo {name} >{name}; sync {name}"
+            f"findmnt -nt {MOUNT_TYPES} {mount}; cd {mount}; echo {name} >{name}; sync {name}"
         )
         return name
 

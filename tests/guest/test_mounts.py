@@ -25,6 +25,7 @@ KERNEL_DEPENDENT = [
     "tests/mount/test_requests.py",
     "tests/mount/test_file_handles.py",
     "tests/mount/test_containers.py",
+    "tests/mount/test_syncfs.py",
 ]
 
 

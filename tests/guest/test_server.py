@@ -132,6 +132,18 @@ def test_a_power_cut_loses_no_synced_write(guest, server):
     server.check_services()
 
 
+@pytest.mark.usefixtures("fstab")
+def test_a_power_cut_after_a_copy_and_sync_loses_nothing(guest, server):
+    assert guest.run("uname -r").startswith("6.1.")
+    mounts = " ".join((UNIT_MOUNT, *FSTAB_MOUNTS))
+    copies = f"n=0; for mount in {mounts}; do copy=$mount/copy$((n += 1))"
+    guest.run(f"{copies}; cp -r summer $copy; done; sync")
+    guest.cut_power()
+    guest.boot()
+    server.check_units()
+    guest.run(f"{copies}; diff -r summer $copy; done")
+
+
 @pytest.mark.usefixtures("disk", "fstab", "gateway", "dashboard")
 def test_a_reboot_loses_no_unsynced_write(guest, server):
     """Since the power cut, the fstab mounts are systemd's.  The upgrade tests those of `mount -a`."""

@@ -2,11 +2,13 @@
 
 import secrets
 
+MOUNT_TYPES = "fuse.dfs,fuseblk.dfs"
+
 
 class Writers:
     """Each writer keeps a record of its acknowledged writes on the local disk (`files/writer`)."""
 
-    def __init__(self, guest, fs_types="fuse.dfs"):
+    def __init__(self, guest, fs_types=MOUNT_TYPES):
         self._guest = guest
         self._fs_types = fs_types
         self._records = {}

@@ -15,7 +15,11 @@ same for the next READ, and an invalidation overtakes every READ. `unguarded` se
 regardless of the kernel's size. The command `hold` waits for `resume`.
 
 `no-xattrs`, `acls`, `no-acls`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
-`folder=PATH` set mount options, as does `syncfs`. The folder is created.
+`folder=PATH` set mount options. The folder is created.
+
+With `block-only`, the kernel sends neither SYNCFS nor DESTROY. With `no-loop`, there are no loop
+devices. With `impatient`, a sync gives up soon. With `stepwise`, the command `pause` makes the next
+sync wait for `resume` after its commit.
 
 The command `kill PID` kills that process at its next request, after the mount has noticed the
 request and before it reads it. `kill PID umount` also unmounts at that moment.
@@ -44,15 +48,18 @@ from dfs.client.session.rights import InodeRights
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.fuse import ending, mount, writeback
+from dfs.fuse.barrier import waiting
 from dfs.fuse.cache import coherence, eviction, invalidator
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.handlers import listing, operations
 from dfs.fuse.ids.squashed import SquashedOperations
 from dfs.fuse.kernel.loop import RequestLoop
+from dfs.fuse.kernel.requests import RequestDecoder
 from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.pyfuse.transport import LibfuseTransport
 from dfs.system import linux
+from dfs.system.vfs import loop
 from dfs.testing.client.fake_cluster import FakeLeader
 
 VOLUME = b"v" * 16
@@ -196,6 +203,19 @@ async def client(leader, nursery, seed, deadline=3.0, **options):
     return fs
 
 
+pauses = []
+
+
+def stepwise(sync):
+    async def sync_and_pause(fs):
+        await sync(fs)
+        if pauses == ["wanted"]:
+            pauses[0] = "reached"
+            await resumed.wait()
+
+    return sync_and_pause
+
+
 async def obey(line, leader, mounted, other):
     command, *args = line.split(" ")
     names = [a.encode() for a in args]
@@ -243,6 +263,14 @@ async def obey(line, leader, mounted, other):
         leader.chunks.broken = True
     elif command == "hold":
         await resumed.wait()
+    elif command == "durable":
+        return str(not waiting.SyncBarrier(mounted).has_changes())
+    elif command == "durable-close":
+        return str(mounted.durable_close)
+    elif command == "pause":
+        pauses.append("wanted")
+    elif command == "paused":
+        return str(pauses == ["reached"])
     elif command == "resume":
         resumed.set()
     elif command == "repair":
@@ -323,6 +351,14 @@ async def main(mountpoint, *flags):
         coherence.ShortReads.opened = lambda *_: None
     if "held" in flags:
         FileSystem.shut_down = held(FileSystem.shut_down)
+    if "block-only" in flags:
+        RequestDecoder.syncfs = RequestDecoder.destroy = None
+    if "no-loop" in flags:
+        loop.CONTROL = "/absent/loop-control"
+    if "impatient" in flags:
+        waiting.TIMEOUT = waiting.SHORT_TIMEOUT = 0.3
+    if "stepwise" in flags:
+        FileSystem.sync = stepwise(FileSystem.sync)
     if "hurried" in flags:
         ending.FLUSH_TIMEOUT = 0.5
     if "unwanted" in flags:
@@ -338,7 +374,7 @@ async def main(mountpoint, *flags):
         mounted = await client(leader, nursery, 0, deadline, clear_privileges=False)
         other = await client(leader, nursery, 1)
         nursery.start_soon(commands, leader, mounted, other)
-        wanted = dict.fromkeys({"acls", "syncfs"}.intersection(flags), True)
+        wanted = dict.fromkeys({"acls"}.intersection(flags), True)
         wanted |= {flag[3:]: False for flag in flags if flag in ("no-xattrs", "no-acls")}
         for kind in ("uids", "gids"):
             wanted[kind] = IdMap.parse([f[5:] for f in flags if f.startswith(f"{kind}=")])

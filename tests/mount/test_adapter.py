@@ -16,8 +16,8 @@ import pytest
 from dfs.client.posix import acl
 from dfs.errors import ConfigError
 from dfs.fuse.kernel import mounting
-from dfs.system.vfs.mountinfo import mounts, mounts_at
-from tests.mount.differential import call, raises, user
+from dfs.system.vfs.mountinfo import has_block_device, mounts, mounts_at
+from tests.mount.differential import raises, user
 from tests.mount.fakeprocess import FakeMount
 from tests.mount.fuse_device import OPEN_DEVICE
 from tests.support.hosts.kernelcaches import drop_caches
@@ -350,22 +350,6 @@ def test_a_write_behind_error_is_reported_once_by_the_next_call(mount):
 
 @pytest.mark.full
 @pytest.mark.both_transports
-def test_syncfs_does_not_wait_for_the_mount_and_fsync_does(mount):
-    """The kernel does not pass syncfs to the mount process; `docs/mounting.md` says so."""
-    m = mount()
-    with (m.path / "f").open("wb", buffering=0) as f:
-        m.other("break")
-        f.write(b"x" * 50_000)
-        call("syncfs", f.fileno())
-        raises(errno.EIO, os.fsync, f.fileno())
-        m.other("repair")
-        os.fsync(f.fileno())
-    manual = (HERE.parents[1] / "docs" / "mounting.md").read_text()
-    assert any(line.startswith("| `sync`, `syncfs` |") for line in manual.splitlines())
-
-
-@pytest.mark.full
-@pytest.mark.both_transports
 def test_without_a_quorum_calls_end_with_eio_and_work_again_later(mount):
     m = mount()
     (m.path / "f").write_text("x")
@@ -521,5 +505,6 @@ def test_parallel_writers_keep_their_data(mount):
 @pytest.mark.both_transports
 def test_the_read_ahead_of_the_kernel_is_raised(mount):
     m = mount()
-    minor = os.minor(os.stat(m.path).st_dev)
-    assert Path(f"/sys/class/bdi/0:{minor}/read_ahead_kb").read_text().strip() == "768"
+    device = mounts_at(m.path)[0].device
+    name = f"{device}-fuseblk" if has_block_device(device) else device
+    assert Path(f"/sys/class/bdi/{name}/read_ahead_kb").read_text().strip() == "768"

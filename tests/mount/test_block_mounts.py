@@ -118,6 +118,22 @@ def kill_supervisor(pid):
         wait_gone(process)
 
 
+@pytest.mark.parametrize("command", ["umount", pytest.param("sync", marks=pytest.mark.full)])
+def test_the_cached_writes_of_a_raw_device_are_stored_by(blocks, command):
+    volume = blocks.create("raw", "16M")
+    target = blocks.mount(volume)
+    supervisor = supervisor_of(target)
+    assert os.listdir(target) == ["device"]
+    with (target / "device").open("r+b") as device:
+        device.write(b"written by dd" * 100_000)
+    subprocess.run(["umount", target] if command == "umount" else ["sync"], check=True)
+    with contextlib.suppress(ProcessLookupError):  # It ends soon after an unmount.
+        kill_supervisor(supervisor)
+    stored = blocks.directory() / "image"
+    blocks.cluster.dfs("get", f"{volume}:/image", stored)
+    assert stored.read_bytes().startswith(b"written by dd" * 100_000)
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("fs_type", ["ext4", "raw"])
 def test_after_a_kill_of_the_supervisor_the_next_command_cleans_up(blocks, fs_type):

@@ -22,7 +22,7 @@ def machine(cluster, tmp_path):
 
 
 @pytest.mark.full
-@pytest.mark.needs("loop", "Linux 6.18")
+@pytest.mark.needs("loop")
 def test_an_fstab_line_with_syncfs_keeps_its_source_and_its_helpers(cluster, machine, tmp_path):
     cluster.dfs("volume", "create", "synced")
     cluster.dfs("mkdir", "synced:/sub")
@@ -56,7 +56,8 @@ def test_fstab_mounts_volumes_and_umount_waits_for_their_data(cluster, machine, 
     assert machine.run("mount", "-a") == "", "existing mounts must be left alone"
     look = ("findmnt", "-n", "-o", "SOURCE,FSTYPE,OPTIONS")
     source, kind, options = machine.run(*look, whole).split()
-    assert (source, kind) == ("v", "fuse.dfs")
+    assert source == "v"
+    assert kind in ("fuseblk.dfs", "fuse.dfs")  # The second is that of a mount without a barrier.
     assert "rw" in options.split(",")
     source, _, options = machine.run(*look, part).split()
     assert source == "v:/sub"

@@ -36,7 +36,7 @@ def test_the_mount_keeps_working_when_a_caller_is_killed(mount):
 
 
 def test_an_unmount_while_a_caller_is_killed_ends_all_workers(mount):
-    m = mount()
+    m = mount("no-loop")  # With a barrier, the unmount would wait for the process that runs it.
     (m.path / "d").mkdir()  # several workers
     killed_while_it_asks(m, "umount")
     assert m.line(timeout=5).startswith("saved")

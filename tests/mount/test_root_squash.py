@@ -242,6 +242,7 @@ def test_open_files_are_written_back_although_root_cannot_enter_the_mount(mount)
     assert m.line().startswith("saved")
     assert m.process.wait(20) == 0
     assert "may be lost" not in m.log.read_text()
+    assert "may not be stored" not in m.log.read_text()
     pages.close()
     with contextlib.suppress(OSError):  # its mount has ended
         file.close()

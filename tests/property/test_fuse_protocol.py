@@ -197,6 +197,7 @@ CALLS = {
         b"",
         lambda body: ("fallocate", body.fh, body.mode, body.offset, body.length, CALLER),
     ),
+    "DESTROY": (None, b"", lambda body: ("syncfs", CALLER)),
     "SYNCFS": (struct("syncfs", _1=u64), b"", lambda body: ("syncfs", CALLER)),
     "LSEEK": (
         struct("lseek", fh=u64, offset=u64, whence=u32, _1=u32),

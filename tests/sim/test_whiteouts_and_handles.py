@@ -11,9 +11,9 @@ from dfs.client.posix.namespace import RENAME_NOREPLACE, RENAME_WHITEOUT
 from dfs.client.posix.privileges import CAPABILITY
 from dfs.client.volumes.quota_settings import set_quota
 from dfs.errors import FsError
+from dfs.fuse.barrier import waiting
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.callers import Requester
-from dfs.fuse.handlers.contents import SYNC_WAIT
 from dfs.fuse.handlers.file_handles import find_by_handle
 from dfs.fuse.ids.grouped import GroupedOperations
 from dfs.testing.simulator.seeded import run_seeded
@@ -110,7 +110,7 @@ async def syncfs_makes_open_files_durable_and_gives_up_in_an_outage():
             with pytest.raises(FUSEError) as caught:
                 await operations.syncfs(CALLER)
             assert caught.value.errno == errno.EIO
-            assert trio.current_time() - began < SYNC_WAIT + 1
+            assert trio.current_time() - began < waiting.TIMEOUT + 1
             assert await read_file(other, attr.ino) == data
             world.network.heal()
 

@@ -3,7 +3,7 @@
 # unchanged, refuses any other data, and adds a new pod to the cluster. $SETUP is the ConfigMap dfs-setup.
 zone=
 if [ ! -e "$DATA/MARKER" ]; then
-    if [ "$(df --output=fstype "${DATA%/*}" | tail -n 1)" = fuse.dfs ]; then
+    if df --output=fstype "${DATA%/*}" | grep -qxE 'fuse(blk)?\.dfs'; then
         echo "$DATA is on a dfs volume, which cannot hold the data of dfs. Choose another storage class, and delete" \
             'this pod and its claim. See "Where the data is stored" in docs/kubernetes.md.' >&2
         exit 1

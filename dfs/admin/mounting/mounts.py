@@ -188,7 +188,9 @@ def upgrade_mount(where: Path) -> None:
         )
     supervisor = visible_server(path)
     if supervisor is None:
-        raise ConfigError(f"no dfs mount process serves {path}: `findmnt -t fuse.dfs` lists mounts")
+        raise ConfigError(
+            f"no dfs mount process serves {path}: `findmnt -t fuse.dfs,fuseblk.dfs` lists mounts"
+        )
     servers = servers_of(supervisor)
     if not servers:
         raise ConfigError(f"the mount on {path} has no supervisor: unmount and mount it again")

@@ -55,6 +55,10 @@ class LoopDevice(NamedTuple):
         columns = (self.sysfs / "stat").read_text().split()
         return int(columns[_WRITES]) + int(columns[_DISCARDS])
 
+    def make_node(self) -> None:
+        """Make sure that `path` exists, without opening the device."""
+        _make_node(self.path, stat.S_IFBLK, self.number())
+
     def opened(self, flags: int = os.O_RDONLY) -> contextlib.AbstractContextManager[int]:
         """Open the device, which keeps its file until the end of the block."""
         return _opened_node(self.path, stat.S_IFBLK, self.number(), flags)
@@ -78,12 +82,16 @@ def device_id(number: str) -> int:
     return os.makedev(major, minor)
 
 
-@contextlib.contextmanager
-def _opened_node(path: str, kind: int, number: str, flags: int) -> Iterator[int]:
+def _make_node(path: str, kind: int, number: str) -> None:
     # The /dev of a container has only the nodes that existed when the container started.
     if not os.path.lexists(path):
         with contextlib.suppress(FileExistsError):
             os.mknod(path, kind | 0o600, device_id(number))
+
+
+@contextlib.contextmanager
+def _opened_node(path: str, kind: int, number: str, flags: int) -> Iterator[int]:
+    _make_node(path, kind, number)
     fd = os.open(path, flags)
     try:
         yield fd

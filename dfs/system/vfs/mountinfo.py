@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 KIND = "fuse.dfs"  # what the kernel calls our mounts
-BLOCK_KIND = "fuseblk.dfs"  # and those with `--syncfs`, which this module also reports as `KIND`
+BLOCK_KIND = "fuseblk.dfs"  # and those with a sync barrier, which this module reports as `KIND`
 MINOR_BITS = 20  # of a device number inside the kernel
 LINKS = 40  # symbolic links that are followed, as in the kernel
 _ESCAPED = re.compile(rb"\\([0-7]{3})")  # space, tab, newline and backslash in names

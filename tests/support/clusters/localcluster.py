@@ -350,13 +350,13 @@ class LocalCluster:
         return text
 
     def destroy(self):
-        for m in self.mounts:
-            subprocess.run(["umount", "-l", str(m)], check=False, capture_output=True)
         for p in (self.dir / "run").glob("*.pid") if (self.dir / "run").exists() else []:
             with contextlib.suppress(ProcessLookupError, FileNotFoundError, ValueError):
                 pid = int(p.read_text())
                 if started(pid) < p.stat().st_mtime + 2:  # one run uses each pid more than once
                     os.kill(pid, signal.SIGKILL)
+        for m in self.mounts:  # An earlier unmount would wait for a process that is stopped.
+            subprocess.run(["umount", "-cl", str(m)], check=False, capture_output=True)
         shutil.rmtree(self.dir, ignore_errors=True)
 
 

@@ -14,7 +14,7 @@ def forgets(keep=None):
     loops = "grep -slE '^[0-9]{19}$' /sys/block/loop*/loop/sizelimit | cut -d/ -f4"
     volumes = (
         "{ set +e; findmnt -rno TARGET -t fuse.dfs,fuseblk.dfs;"
-        " findmnt -rno SOURCE,TARGET -t tmpfs | sed -n 's/^dfs-block:[^ ]* //p';"
+        " findmnt -rno SOURCE,TARGET -t tmpfs,overlay | sed -n 's/^dfs-block:[^ ]* //p';"
         f" {loops} | xargs -rI@ findmnt -rno TARGET -S /dev/@; }}"
     )
     return f"{volumes}{others} | xargs -rd '\\n' umount -i -l || true; "

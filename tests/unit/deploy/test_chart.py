@@ -547,7 +547,7 @@ def test_no_manifest_listens_on_ipv4_only():
 
 
 def test_a_daemon_refuses_to_format_a_dfs_volume(tmp_path):
-    (tmp_path / "df").write_text("#!/bin/sh\necho Type; echo fuse.dfs")
+    (tmp_path / "df").write_text("#!/bin/sh\necho Type; echo fuseblk.dfs")
     (tmp_path / "df").chmod(0o755)
     env = {"DATA": tmp_path, "PATH": f"{tmp_path}:/bin"}
     command = ["sh", "-e", CHART / "format.sh"]

@@ -35,6 +35,7 @@ class Kernel:
         self.seen = []
         handlers = [None] * wire.OPCODES
         handlers[READ] = handlers[LOCK] = handlers[Opcode.LSEEK] = self.handle
+        handlers[Opcode.RELEASE] = self.handle
         handlers[Opcode.FORGET] = self.forget
         self.loop = RequestLoop(self.device, handlers, InitFeature.BIG_WRITES, **options)
 
@@ -343,3 +344,16 @@ async def test_requests_that_wait_for_other_requests_do_not_use_up_the_workers(k
         k.gates[b"seek"].set()
         assert await k.answers(1) == [(2, b"did seek")]
         k.loop.stop()
+
+
+async def test_close_does_not_wait_for_a_blocked_release_on_an_older_kernel():
+    k = Kernel()
+    k.greet(wire.RELEASES_IN_BACKGROUND - 1)
+    k.gates[b"commit"] = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(k.loop.serve)
+        await k.answers(1)
+        k.ask(2, b"commit", Opcode.RELEASE)
+        assert await k.answers(1) == [(2, b"")]
+        k.loop.stop()
+    k.close()
