@@ -39,7 +39,7 @@ from deployed.dfs_cluster import Dfs
 from sharing import cpu_seconds
 from turns import mean_ratio
 
-from tests.support.clusters.localcluster import end_in_order
+from tests.support.clusters.localcluster import end_in_order, mount_process
 from tests.support.waiting import wait_until
 
 PATHS = (
@@ -133,7 +133,7 @@ class SwitchedDfs(Dfs):
         request = self.base / "switch"
         request.write_text(path)
         (pid_file,) = self.cluster.dir.glob("run/mount*.pid")
-        os.kill(int(pid_file.read_text()), signal.SIGRTMIN)
+        os.kill(mount_process(int(pid_file.read_text())), signal.SIGRTMIN)
         wait_until(lambda: not request.exists(), interval=0.002)
 
 

@@ -26,7 +26,7 @@ from overload import counters
 from sharing import cpu_seconds
 from volumes import create
 
-from tests.support.clusters.localcluster import ROLES, LocalCluster, end_in_order
+from tests.support.clusters.localcluster import ROLES, LocalCluster, end_in_order, mount_process
 
 
 class OtherCluster(LocalCluster):
@@ -75,7 +75,9 @@ def snapshot(processes):
 def measure(cluster, seconds):
     processes = {role: [cluster.pid(node, role) for node in cluster.nodes] for role in ROLES}
     if cluster.mounts:
-        processes["mounts"] = [int(file.read_text()) for file in cluster.dir.glob("run/mount*.pid")]
+        processes["mounts"] = [
+            mount_process(int(file.read_text())) for file in cluster.dir.glob("run/mount*.pid")
+        ]
     requests = counters(cluster)
     before = snapshot(processes)
     time.sleep(seconds)

@@ -29,7 +29,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from tests.support.clusters.localcluster import LocalCluster, end_in_order
+from tests.support.clusters.localcluster import LocalCluster, end_in_order, mount_process
 
 VOLUME = "kills"
 FREEZE = 0.2  # seconds
@@ -139,7 +139,7 @@ def kill(mount, kills, seed, pause, look):
 def run(cluster, kills, seed, pause):
     """Kill, unmount, compare; returns the figures."""
     mount = cluster.mount(VOLUME, cluster.dir.parent / "m")
-    watch = Watch(int((cluster.dir / "run" / f"mount-{VOLUME}.pid").read_text()))
+    watch = Watch(mount_process(int((cluster.dir / "run" / f"mount-{VOLUME}.pid").read_text())))
     began = time.monotonic()
     made = kill(mount, kills, seed, pause, watch.look)
     took = time.monotonic() - began

@@ -48,7 +48,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from dfs.client.opening import open_volume
 from dfs.errors import DfsError
-from tests.support.clusters.localcluster import LocalCluster, end_in_order
+from tests.support.clusters.localcluster import LocalCluster, end_in_order, mount_process
 from tests.support.waiting import wait_until
 
 MIB = 1 << 20
@@ -115,7 +115,7 @@ class Watched:
         for path in sorted(run.glob("*.pid")):
             with contextlib.suppress(OSError, ValueError):
                 name = path.stem if not path.stem.startswith("mount") else "mount"
-                found[name] = int(path.read_text())
+                found[name] = mount_process(int(path.read_text()))
         return found
 
     def sizes(self):

@@ -17,7 +17,7 @@ from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from tests.support.clusters.localcluster import LocalCluster, end_in_order
+from tests.support.clusters.localcluster import LocalCluster, end_in_order, mount_process
 
 PAGE, MIB = 8192, 1 << 20
 IDLE = 12  # seconds; longer than any wait of the compactor
@@ -42,7 +42,9 @@ def scan(cluster, mount, content):
     """Read the file through a new mount, and return the CPU seconds per GiB of that mount."""
     cluster.umount(mount)
     cluster.mount("images", mount, "--exclusive")
-    (pid,) = [int(file.read_text()) for file in (cluster.dir / "run").glob("mount*.pid")]
+    (pid,) = [
+        mount_process(int(file.read_text())) for file in (cluster.dir / "run").glob("mount*.pid")
+    ]
 
     def ticks():
         return sum(map(int, Path(f"/proc/{pid}/stat").read_text().split()[13:15]))

@@ -21,7 +21,7 @@ from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from tests.support.clusters.localcluster import LocalCluster, end_in_order
+from tests.support.clusters.localcluster import LocalCluster, end_in_order, mount_process
 
 
 def cpu_seconds(pids):
@@ -31,7 +31,9 @@ def cpu_seconds(pids):
 
 def timed(cluster, commands):
     """Return the elapsed time, the clients' CPU time and the daemons' CPU time."""
-    mounts = [int(file.read_text()) for file in (cluster.dir / "run").glob("mount*.pid")]
+    mounts = [
+        mount_process(int(file.read_text())) for file in (cluster.dir / "run").glob("mount*.pid")
+    ]
     daemons = [cluster.pid(node, role) for node in cluster.nodes for role in cluster.roles]
 
     def clocks():

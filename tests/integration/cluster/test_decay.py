@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster.corruption import flip_a_byte
-from tests.support.clusters.localcluster import LocalCluster, free_ports
+from tests.support.clusters.localcluster import LocalCluster, free_ports, mount_process
 from tests.support.plugins.needs import program_path
 from tests.support.waiting import GC_TIMEOUT, wait_until
 
@@ -502,7 +502,7 @@ def test_unsynced_writes_survive_garbage_collection_while_their_mount_is_suspend
     orphan = volume.files.pop("unlinked")
     mount = cluster.mount("v", tmp_path / "laptop")
     (pid_file,) = cluster.dir.glob("run/mount*.pid")
-    pid = int(pid_file.read_text())
+    pid = mount_process(int(pid_file.read_text()))
     # The mount uploads full chunks at once, but commits them about a second later. If it is
     # suspended in between, `dfs gc run` deletes them, and the mount has to upload them again.
     data = volume.files["unsynced"] = volume.random.randbytes(9 << 20)

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from dfs.mounts.serving import fence_at, servers_of
+from tests.support.clusters.localcluster import mount_process
 from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.waiting import wait_until
 
@@ -54,7 +55,9 @@ def test_only_a_rival_under_an_older_leader_fences_an_absent_mount(released_with
         stack.callback(cluster.destroy)
         cluster.upgraded_from(released_with_fences)
         (node,) = cluster.nodes
-        holders = [mount_with_lease(cluster, where) for where in (innocent, contested)]
+        holders = [
+            mount_process(mount_with_lease(cluster, where)) for where in (innocent, contested)
+        ]
         supervisor = mount_with_lease(cluster, database, "--exclusive", "--survive", "--hard")
         (server,) = servers_of(supervisor)
         for where in (innocent, contested):
