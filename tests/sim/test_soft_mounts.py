@@ -12,7 +12,7 @@ from dfs.client.data.writing.write_rights import LONG_WRITE
 from dfs.client.paths import resolve
 from dfs.errors import FsError
 from dfs.testing.simulator.seeded import run_seeded
-from tests.sim.test_returned_writes import claim
+from tests.sim.three_mounts import claim
 from tests.support.shared_writes import PATHS
 from tests.unit.client.support import filesystem, names, new_leader, read_file
 
