@@ -448,6 +448,16 @@ def test_the_quota_of_a_recreated_volume_is_enforced(s3, seoul, bucket, at):
 
 
 @full
+def test_a_new_bucket_and_its_uploads_are_private(s3, seoul):
+    s3.create_bucket(Bucket="private")
+    s3.put_object(Bucket="private", Key="dir/k", Body=b"secret", ACL="private")
+    with seoul.open("private", mode="ro") as volume:
+        assert [volume.stat(path).mode for path in ("/", "dir", "dir/k")] == [0o700, 0o700, 0o600]
+    s3.delete_object(Bucket="private", Key="dir/k")
+    s3.delete_bucket(Bucket="private")
+
+
+@full
 def test_an_exclusive_client_blocks_only_writes(s3, seoul, bucket):
     with seoul.open(bucket, mode="rwx") as volume:
         volume.write_bytes("/file", b"data")
