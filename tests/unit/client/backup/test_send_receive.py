@@ -385,6 +385,26 @@ async def test_local_changes_of_a_copy_are_kept_when_an_increment_arrives():
 
 
 @pytest.mark.full
+async def test_reading_a_copy_is_no_local_change():
+    async with make_whole_cluster(Random(5)) as world:
+        await world.create_volume("photos")
+        async with world.filesystem(world.connect("writer"), "photos") as fs:
+            await fill(fs, files=9)
+        for name in ("monday", "tuesday"):
+            async with registry(world) as volumes:
+                await create_snapshot(volumes, "photos", name)
+            await change(world, "photos", 3 if name == "monday" else 6)
+        await take(world, "copy", (await send(world, "photos", at="snapshot:monday")).all())
+        as_received = await root_of(world, "copy")
+        async with world.filesystem(world.connect("reader"), "copy") as fs:
+            assert fs.atimes.record_access(await fs.getattr(ROOT_INO))
+            await fs.atimes.commit()
+        assert await root_of(world, "copy") != as_received
+        tuesday = await send(world, "photos", at="snapshot:tuesday", since="snapshot:monday")
+        assert (await take(world, "copy", tuesday.all())).before == ""
+
+
+@pytest.mark.full
 async def test_a_volume_received_back_from_another_cluster_is_marked_as_having_foreign_numbers():
     async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
