@@ -97,6 +97,36 @@ def test_one_node_grows_to_three_copies_and_is_lost(c, tmp_path, founding, reque
     assert c.map().node(2).rack == "r"
 
 
+def test_the_advice_of_health_copies_the_data_of_a_cluster_that_has_outgrown_its_factor(
+    c, tmp_path
+):
+    def apply():
+        epoch = json.loads(c.dfs("cluster", "plan", "--json").stdout)["epoch"]
+        waits = ("--start-timeout", WAIT, "--wait", WAIT)
+        c.dfs("cluster", "apply", "--epoch", epoch, *waits, timeout=2 * WAIT)
+
+    c.dfs("cluster", "init", "--dir", c.dir, "--nodes", 1, "--base-port", free_ports(6))
+    c.up()
+    c.dfs("cluster", "node", "add", "node2", "node3")
+    c.dfs("cluster", "copies", 1)  # This leaves the map that release 0.7 makes.
+    apply()
+    c.dfs("volume", "create", "v")
+    (tmp_path / "in").mkdir()
+    for number in range(20):
+        (tmp_path / "in" / str(number)).write_bytes(content(number))
+    c.dfs("put", "-r", tmp_path / "in", "v:/")
+    advice = "v: has 1 copy, but could have 3: run `dfs cluster copies 3`"
+    assert advice in " ".join(c.dfs("health", check=False).stdout.split())
+
+    c.dfs("cluster", "copies", 3)
+    apply()
+    assert "TOO_FEW_COPIES" not in c.dfs("health", check=False).stdout
+    c.kill("node2")
+    c.dfs("get", "-r", "v:/in", tmp_path / "out")
+    for number in range(20):
+        assert (tmp_path / "out" / str(number)).read_bytes() == content(number)
+
+
 @pytest.mark.slow
 def test_older_programs_and_stopped_daemons_prevent_a_raise(tmp_path, released_with_survive):
     c = Versions(tmp_path, nodes=1)
