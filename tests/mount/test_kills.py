@@ -48,6 +48,7 @@ def test_a_mount_killed_during_shutdown_releases_all_callers(mount):
     killed.
     """
     m = mount()
+    file = os.open(m.path / "f", os.O_RDWR | os.O_CREAT)  # The mount will ask for its dirty pages.
     m.other("split")
     time.sleep(2.5)  # from now on an answer takes seconds
     m.process.terminate()
@@ -56,6 +57,8 @@ def test_a_mount_killed_during_shutdown_releases_all_callers(mount):
     assert m.process.wait(5) == -signal.SIGKILL
     with pytest.raises(OSError, match="not connected"):
         (m.path / "absent").stat()
+    with contextlib.suppress(OSError):  # Its FLUSH fails likewise.
+        os.close(file)
 
 
 def stacks(pid):
