@@ -1,4 +1,4 @@
-"""The end of a mount: what stops it, and how its last writes reach the cluster.
+"""The end of a mount: what stops it, and how the kernel's last writes reach it.
 
 During an outage of the cluster, a *hard* mount waits, whereas a *soft* mount fails calls after a
 deadline. An *exclusive* mount is the volume's only writer. `daemons` gives the cluster's processes
@@ -8,12 +8,11 @@ which the last writes move over a slow link.
 """
 
 import contextlib
-import errno
 import logging
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from math import inf
 
@@ -24,20 +23,20 @@ from dfs.block.stack import stack_over
 from dfs.client.chunks.store import using_reserve
 from dfs.client.filesystem import FileSystem
 from dfs.client.hard.outages import DEADLINE
-from dfs.client.session.session import Session
-from dfs.errors import DfsError, FsError
+from dfs.errors import DfsError
 from dfs.fuse.cache.coherence import KernelCache
+from dfs.fuse.last_commit import eviction_of
 from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.transport import FuseTransport
 from dfs.fuse.writeback import write_back
-from dfs.mounts.local_waits import move_on_at_expiry
+from dfs.mounts.local_waits import move_on_unless_starved
 from dfs.mounts.mount_users import namespace_of
 from dfs.mounts.stop_order import waits_for_containers
 from dfs.mounts.upload_note import is_self_uploading
 from dfs.mountservice.holders import containers_with, containers_with_stack
 from dfs.system.linux import is_disconnected
-from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
+from dfs.system.progress import Pids
 from dfs.system.shutdown_phase import (
     POLL,
     ShutdownPhase,
@@ -47,19 +46,13 @@ from dfs.system.shutdown_phase import (
 )
 from dfs.system.systemd import STOPPING, notify
 from dfs.system.vfs.mountinfo import mounts_at
-from dfs.volume.grants.evictions import self_eviction
 
 log = logging.getLogger(__name__)
 
 HAND_OVER = 2.0  # seconds for the mount to become idle when all mounts are asked to flush
 FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
-COMMIT_PAUSE = 1.0  # seconds between the attempts of the last commit
 UNMOUNT_POLL = 1.0  # seconds between the checks whether a hard mount was unmounted
 CONTAINER_POLL = 2.0  # seconds between the checks of a container, after SIGTERM
-_LOST = (
-    "the exclusive session was lost, together with changes that were not yet on stable storage:"
-    " mount again, and let the programs recover as after a crash"
-)
 
 
 @contextlib.contextmanager
@@ -108,7 +101,7 @@ async def until_signal(
     if fs.session.fence_reason:  # It can commit nothing, and its path may lead to another mount.
         transport.stop()
         return
-    fs.outages.limit_waiting(daemons)
+    fs.outages.limit_waiting()
     if is_image:
         # This flushes the image too. Collecting its pages below would race with the end of the
         # loop device, which stops the mount, and the cancellation would be reported as a loss.
@@ -119,7 +112,7 @@ async def until_signal(
     uploading = fs.files.uploads.is_progressing
     try:
         # Programs can prolong this commit for ever, and `finish` completes it in any case.
-        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, lambda: not collected and uploading()):
+        with move_on_unless_starved(FLUSH_TIMEOUT, daemons, lambda: not collected and uploading()):
             if not (fs.read_only or is_image):
                 await collect()
                 collected = True
@@ -128,7 +121,7 @@ async def until_signal(
         log.warning("not everything is committed: %s", e)
     # Programs have kept writing into the kernel's cache while the commit waited for the cluster.
     if collected and cache.possibly_dirty():
-        with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, uploading):
+        with move_on_unless_starved(FLUSH_TIMEOUT, daemons, uploading):
             await collect()
     transport.stop()
 
@@ -142,7 +135,7 @@ async def _stop_block_stack(
         why = f"no progress for {FLUSH_TIMEOUT:g} s"
         with (
             using_reserve(fs.chunk_store, LAST_WRITES_SHARE),
-            _move_on_unless_starved(FLUSH_TIMEOUT, daemons, is_self_uploading),
+            move_on_unless_starved(FLUSH_TIMEOUT, daemons, is_self_uploading),
         ):
             why = await run_visitor(
                 sys.executable, "-P", "-m", "dfs.block.stopping", stack.image_device
@@ -195,19 +188,6 @@ async def _exit_for_upgrade(fs: FileSystem, handoff: HandoffLog | None) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def eviction_of(session: Session) -> DfsError | None:
-    """Why no mount may take the place of this one under its running programs, if that is so.
-
-    An exclusive mount whose session has ended for good counts as evicted. Its programs have lost
-    changes without knowing it, and another machine may have written since.
-    """
-    if session.eviction is not None:
-        return session.eviction
-    if session.exclusive and session.has_ended and not session.gave_up:
-        return self_eviction(session.fence_reason or _LOST)
-    return None
-
-
 async def until_lost(fs: FileSystem, transport: FuseTransport) -> None:
     """Stop an exclusive mount when its session has ended for good."""
     lost = trio.Event()
@@ -230,10 +210,10 @@ async def end_hard_mount(
     """Limit the waits after an unmount, because the transport serves until its handlers return."""
     while not (is_disconnected(transport.device) or fs.session.gave_up):  # noqa: ASYNC110 - the transport waits on the device
         await trio.sleep(UNMOUNT_POLL)
-    fs.outages.limit_waiting(daemons)
+    fs.outages.limit_waiting()
     # Reads of `.snapshots` wait in sessions of their own, which do not give up.
     if not fs.session.gave_up:
-        with _move_on_unless_starved(DEADLINE, daemons):
+        with move_on_unless_starved(DEADLINE, daemons):
             await trio.sleep_forever()
     serving.relative_deadline = UNMOUNT_POLL
 
@@ -272,75 +252,3 @@ async def _collect_last_pages(
             why = "it was open, and the kernel may hold unsynced writes"
             fs.files.errors.report_losses(cache.possibly_dirty(), why)
         raise
-
-
-async def finish(fs: FileSystem, give_up: ProgressDeadline, daemons: Pids) -> None:
-    """Make the last commit after the unmount. Raises `FsError` if the mount has lost anything."""
-    session = fs.session
-    if session.exclusive and (eviction := eviction_of(session)):
-        # Closing the file system fails too, and the cause of that error decides the exit status.
-        session.end_if_evicted(eviction)
-        raise FsError(str(eviction), errno.EIO) from eviction
-    if session.fence_reason:  # Nothing is left to commit.
-        raise FsError(session.fence_reason, errno.EIO)
-    with _move_on_unless_starved(FLUSH_TIMEOUT, daemons, fs.files.uploads.is_progressing) as limit:
-        await commit_last_writes(fs, give_up)
-    if limit.cancelled_caught:
-        raise FsError("written data could not be committed before the unmount", errno.EIO)
-    if lost := describe_losses(fs):  # A program may have ignored its error.
-        raise FsError(lost, errno.EIO)
-
-
-async def commit_last_writes(fs: FileSystem, give_up: ProgressDeadline) -> None:
-    """Repeat the last commit of a soft mount until `give_up`.
-
-    An attempt fails at once while chunkservers restart, and after the session's fixed deadline
-    while daemons are starved.
-    """
-    error = await _try_last_commit(fs)
-    with move_on_at_expiry(give_up):
-        while error is not None:
-            await trio.sleep(COMMIT_PAUSE)
-            error = await _try_last_commit(fs)
-    if error is not None:
-        raise error
-
-
-async def _try_last_commit(fs: FileSystem) -> FsError | None:
-    """Commit everything. Return an error that another attempt may overcome, and raise any other.
-
-    An EIO does not mean that writes are lost. They may wait in their files or in the session's
-    batches, or for a new session after a lost lease. The error may also be that of an earlier
-    write-back, whose data this attempt has committed. Real losses are in the loss report, which
-    `finish` checks even after a success.
-    """
-    try:
-        await fs.shut_down()
-    except FsError as e:
-        if e.errno != errno.EIO or fs.session.hard or fs.session.has_ended:
-            raise
-        errors = fs.files.errors
-        unfinished = errors.uncommitted() or fs.session.has_pending
-        if errors.report.summary() and not unfinished:
-            raise
-        return e
-    return None
-
-
-def describe_losses(fs: FileSystem) -> str:
-    """Say what the mount has lost in its life, and what the user should do; "" if nothing."""
-    if fs.session.fence_reason:
-        return fs.session.fence_reason
-    conflict = fs.crashes.message
-    lost = fs.files.errors.report.summary()
-    return conflict if lost in conflict else "; ".join(filter(None, (conflict, lost)))
-
-
-def _move_on_unless_starved(
-    seconds: float, daemons: Pids, transfers: Callable[[], bool] = lambda: False
-) -> contextlib.AbstractContextManager[trio.CancelScope]:
-    """As `trio.move_on_after`, without counting the time in which one of `daemons` is starved."""
-    deadline = ProgressDeadline(
-        SoftTimeout(seconds), daemons, trio.current_time, transfers=transfers
-    )
-    return move_on_at_expiry(deadline)

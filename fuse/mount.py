@@ -48,6 +48,7 @@ from dfs.fuse.image.replay import ReplayOperations
 from dfs.fuse.kernel.last_sweep import drop_last_pages
 from dfs.fuse.kernel.mounting import unmount
 from dfs.fuse.kernel.transport import KernelTransport
+from dfs.fuse.last_commit import LastCommitter
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.claims import DatabaseClaims
 from dfs.fuse.locking.mount_locks import MountLocks
@@ -58,15 +59,14 @@ from dfs.fuse.processes.guard import abort_connection, guarded
 from dfs.fuse.processes.prober import StatProber
 from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.protocol import InitFeature
+from dfs.fuse.saving import ChangeSaver
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
 from dfs.fuse.upload_waits import showing_uploads
 from dfs.mounts.local_daemons import LocalDaemons
-from dfs.mounts.local_waits import sampled_deadline
 from dfs.system.extras import extra_advice
 from dfs.system.linux import is_disconnected
 from dfs.system.memory.python_gc import freeze_startup_objects
-from dfs.system.progress import SoftTimeout
 from dfs.system.vfs.mountinfo import fuse_connection, has_block_device, mounts_at
 from dfs.system.vfs.namespace_pin import pin_mount_namespace
 from dfs.volume.block import RAW, fs_type_of
@@ -237,11 +237,15 @@ class RunningMount:
 
 @contextlib.asynccontextmanager
 async def mounted(
-    fs: FileSystem, options: MountOptions, recovery: MountRecovery | None = None
+    fs: FileSystem,
+    options: MountOptions,
+    recovery: MountRecovery | None = None,
+    last_commit: Callable[[], Awaitable[object]] = nothing,
 ) -> AsyncIterator[RunningMount]:
     """Keep `fs` mounted for the duration of the block, which must run the transport's `serve`.
 
     With `recovery`, the mount outlives this process, and may be taken over from a previous one.
+    umount(2) waits for `last_commit` if the mount has a sync barrier.
     """
     pin_mount_namespace()
     find = partial(_find_root, fs, options)
@@ -254,7 +258,11 @@ async def mounted(
     locks = _make_locks(fs, options, recovery, cache, lock_prober)
     raw_cache = RawDeviceCache() if _is_raw_device(fs, options) else None
     collect = transport.wait_page_writes if raw_cache is None else raw_cache.write_out
-    barrier = SyncBarrier(fs, collect, on_failure=nothing)
+
+    def is_attached() -> bool:
+        return any(mount.device == where for mount in mounts_at(options.mountpoint))
+
+    barrier = SyncBarrier(fs, collect, is_attached, last_commit)
     device = await _barrier_device(fs, options, recovery)
     operations = _make_handlers(fs, options, recovery, root, transport, cache, locks, barrier)
     if device is not None:
@@ -557,6 +565,7 @@ async def serve(
     disk_cache: DiskCache | None = None,
     on_unmounted: Callable[[], None] = lambda: None,
     *,
+    saver: ChangeSaver | None = None,
     then_exits: bool = False,
 ) -> None:
     """Mount, call `ready`, and serve until a stop signal or an unmount; then commit dirty data.
@@ -564,13 +573,13 @@ async def serve(
     An exclusive mount also ends when it loses its session, because it does not invalidate the
     kernel's caches, and their pages would overwrite the later changes of other clients.
 
-    The timeouts for the last writes pause while a local daemon of the cluster is starved, because
-    giving up discards those writes.
+    `saver` gets the changes that the cluster does not take in time. The timeouts for the last
+    writes pause while a local daemon of the cluster is starved.
 
     `governor` runs beside the mount and limits its memory. `on_unmounted` precedes the last commit.
     With `then_exits`, stop signals are ignored afterwards. Otherwise the caller's handlers return.
 
-    Raises `ConfigError` if mounting fails, and `FsError` if any acknowledged change was lost.
+    Raises `ConfigError` if mounting fails, and `FsError` unless all changes are in the cluster.
     """
     # Catch signals from before mounting until the last commit, or one could leave a dead mount.
     expected = [signal.SIGTERM, signal.SIGINT, *([signal.SIGUSR1] if recovery is not None else [])]
@@ -578,10 +587,13 @@ async def serve(
         expected.append(signal.SIGHUP)
     receiver = ending.last_signal_receiver if then_exits else trio.open_signal_receiver
     daemons = LocalDaemons(fs.session.cluster.get_map().cluster_id)
-    uploads = fs.files.uploads
-    with receiver(*expected) as signals, showing_uploads(uploads), contextlib.ExitStack() as stack:
+    with (
+        receiver(*expected) as signals,
+        showing_uploads(fs.files.uploads),
+        contextlib.closing(LastCommitter(fs, daemons, saver)) as last_commit,
+    ):
         async with (
-            mounted(fs, options, recovery) as mount,
+            mounted(fs, options, recovery, last_commit.make) as mount,
             trio.open_nursery() as nursery,
         ):
             transport = mount.transport
@@ -623,14 +635,10 @@ async def serve(
                 if fs.session.hard:
                     nursery.start_soon(ending.end_hard_mount, fs, transport, serving, daemons)
                 await transport.serve()
-            fs.outages.limit_waiting(daemons)
-            timeout = SoftTimeout(fs.session.deadline)
-            give_up = stack.enter_context(
-                sampled_deadline(timeout, daemons, uploads.is_progressing)
-            )
+            last_commit.begin()
             on_unmounted()
             nursery.cancel_scope.cancel()
-        await ending.finish(fs, give_up, daemons)
+        await last_commit.finish()
 
 
 def _start_image_duties(

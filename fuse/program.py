@@ -41,12 +41,13 @@ from dfs.daemon.metrics import parse_listen
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
 from dfs.fuse.arguments import MountArguments, for_mount_processes, parse
-from dfs.fuse.ending import describe_losses, eviction_of
 from dfs.fuse.kernel_clock import KernelClock
+from dfs.fuse.last_commit import describe_losses, eviction_of
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.protocol import InitFeature
+from dfs.fuse.saving import ChangeSaver
 from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.forked_supervisor import ForkedSupervisor
 from dfs.fuse.survive.key_log import LoggedKey
@@ -60,6 +61,7 @@ from dfs.mounts.eviction_note import note_eviction
 from dfs.mounts.local_waits import entered_under_load
 from dfs.mounts.mount_options import find_conflict, parse_cache_size
 from dfs.mounts.mount_outcome import UNFINISHED, MountOutcome
+from dfs.mounts.saved.applier import DataKey, apply_before_mounting
 from dfs.rpc.traffic import mount_client_name
 from dfs.system.file_limit import raise_file_limit
 from dfs.system.forks import inherited_descriptors
@@ -138,7 +140,10 @@ async def mount(
         with _session_files(arguments, recovery) as succession:
             if not is_successor:  # A successor finds its client in the handoff log.
                 continue_noted_client(succession)
-            opening = _volume_opener(cluster, arguments, options, succession, recovery)
+            if not (is_successor or options.read_only):
+                await apply_before_mounting(cluster, cluster_file, options.volume)
+            key = DataKey(behind=None if recovery is None else LoggedKey(recovery.log))
+            opening = _volume_opener(cluster, arguments, options, succession, recovery, key)
             # A successor's attempt consumes the state of its predecessor, so only the supervisor
             # can repeat that attempt, with a new process.
             async with (
@@ -149,9 +154,10 @@ async def mount(
                 _keep_notes(volume.fs, options)
                 if outcome is not None:
                     _publish_losses(volume.fs, outcome, has_successor=recovery is not None)
-                await _serve_volume(
-                    volume, options, ready, recovery, outcome, arguments.cache_dir, cache_size
-                )
+                shown = arguments.block_target or options.mountpoint
+                saver = ChangeSaver(volume.fs, cluster_file, options.volume, shown, key)
+                cache = arguments.cache_dir, cache_size
+                await _serve_volume(volume, options, ready, recovery, outcome, saver, *cache)
         nursery.cancel_scope.cancel()
 
 
@@ -240,6 +246,7 @@ def _volume_opener(
     options: MountOptions,
     succession: SessionRecovery,
     recovery: MountRecovery | None,
+    key: DataKey,
 ) -> Callable[[], contextlib.AbstractAsyncContextManager[Volume]]:
     """Return a function that makes one attempt to open the volume."""
     fs_class = _file_system_class(arguments, recovery)
@@ -258,7 +265,7 @@ def _volume_opener(
         succession=succession if recovery is None else recovery.succession(succession),
         watch=True,
         require_encryption=arguments.require_encryption,
-        key_cache=None if recovery is None else LoggedKey(recovery.log),
+        key_cache=key,
         cache_bytes=arguments.cache << 20,
         clear_privileges=False,
         kernel_times=kernel_times,
@@ -294,6 +301,7 @@ async def _serve_volume(
     ready: ReadyNotifier,
     recovery: MountRecovery | None,
     outcome: MountOutcome | None,
+    saver: ChangeSaver,
     cache_dir: str | None,
     cache_size: int | None,
 ) -> None:
@@ -319,6 +327,7 @@ async def _serve_volume(
             recovery,
             governor,
             disk_cache,
+            saver=saver,
             then_exits=True,
         )
         if outcome is not None:

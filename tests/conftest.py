@@ -10,9 +10,11 @@ import gc
 import inspect
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -47,9 +49,16 @@ os.environ["DFS_CONTEXT_DIR"] = os.devnull
 
 # A timer would race with the runs of a test, and outlast it.
 os.environ["DFS_BACKUP_TIMER"] = "0"
+# Mounts outside a `LocalCluster` must not leave changes in the machine's directory.
+SAVED_CHANGES = f"{tempfile.gettempdir()}/dfs-saved-changes-{os.getpid()}"
+os.environ["DFS_SAVED_CHANGES"] = SAVED_CHANGES
 
 # The programs from conda-forge take precedence over the machine's older ones.
 os.environ["PATH"] = f"{CONDA_LINKS}:{os.environ['PATH']}"
+
+
+def pytest_unconfigure():
+    shutil.rmtree(SAVED_CHANGES, ignore_errors=True)  # That also ends the processes which wait.
 
 
 def pytest_addoption(parser):

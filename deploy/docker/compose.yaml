@@ -134,6 +134,7 @@ services:
     volumes:
       - cluster:/cluster:ro
       - scratch:/var/tmp
+      - saved-changes:/var/lib/dfs-mounts/saved-changes  # what the mount could not commit before it ended
       - sessions:/run/dfs  # lets a mount take over the previous session immediately after a crash
       - {type: bind, source: "${DFS_MOUNTS:-/mnt/dfs}", target: /dfs, bind: {propagation: rshared, create_host_path: true}}
     healthcheck:  # the image's own health check works only for daemons
@@ -187,6 +188,7 @@ networks:
 volumes:
   cluster:
   scratch:  # for the clients' unlinked temporary files, which would take memory in /tmp
+  saved-changes:
   sessions:
   node1:
   node2:

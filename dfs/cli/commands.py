@@ -45,6 +45,10 @@ SECTIONS = {
         "mount": ("volumes.mount_cmd", "Mount a volume on a directory."),
         "umount": ("volumes.mount_cmd", "Unmount a volume."),
         "mount-point": ("volumes.mount_point_cmd", "Protect an unmounted directory from writes."),
+        "saved-changes": (
+            "volumes.saved_cmd",
+            "Manage the changes that mounts have saved.",
+        ),
         "warmup": ("volumes.warmup_cmd", "Load files into the disk cache of this machine."),
         "s3": ("servers.s3_cmd", "Serve volumes as S3 buckets."),
     },

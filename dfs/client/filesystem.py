@@ -143,7 +143,7 @@ class FileSystem:
         self.known_places = KnownPlaces()
         if session.mode == "rw":  # Only such a session can have rivals for its writes.
             session.on_change(lambda keys: self.known_places.follow(session.view, keys))
-        self._reintegrator = Reintegrator(
+        self.reintegrator = Reintegrator(
             session, self.files, self.namespace, chunks, self.crashes, self.known_places
         )
         self.atimes = AccessTimes(session, lambda: bool(self.quota.full))
@@ -223,7 +223,7 @@ class FileSystem:
         The cancellation of `run` does not imply that: a `--survive` mount leaves them to its next
         process.
         """
-        self._reintegrator.report_unfinished()
+        self.reintegrator.report_unfinished()
 
     async def shut_down(self) -> None:
         """Commit all dirty files. Tries all of them, then raises the first error.

@@ -121,3 +121,13 @@ async def entered_under_load[T](
     """Enter `opening()` for the block, with the attempts of `repeat_if_starved`."""
     async with contextlib.AsyncExitStack() as stack:
         yield await repeat_if_starved(file, lambda: stack.enter_async_context(opening()))
+
+
+def move_on_unless_starved(
+    seconds: float, daemons: Pids, transfers: Callable[[], bool] = lambda: False
+) -> contextlib.AbstractContextManager[trio.CancelScope]:
+    """As `trio.move_on_after`, without counting the time in which one of `daemons` is starved."""
+    deadline = ProgressDeadline(
+        SoftTimeout(seconds), daemons, trio.current_time, transfers=transfers
+    )
+    return move_on_at_expiry(deadline)

@@ -37,6 +37,7 @@ from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
 from dfs.mounts import client_note, fence_note
 from dfs.mounts.eviction_note import NOTE_VARIABLE, read_eviction
 from dfs.mounts.mount_users import other_namespaces
+from dfs.mounts.saved import directory as saved_changes
 from dfs.mounts.serving import devices_served_elsewhere
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
@@ -69,6 +70,7 @@ from dfs.system.vfs import pathcheck
 from dfs.system.vfs.kernel_locks import write_lock_holders
 from dfs.system.vfs.mountinfo import KIND, canonical, mounts, mounts_at
 from dfs.system.vfs.mountinfo import MountEntry as MountedThere
+lazy from dfs.mounts.saved.applier import DataKey, start_applier
 
 log = logging.getLogger(__name__)
 
@@ -98,6 +100,7 @@ class LocalMountBackend:
         self._runtime_dir = ClusterDir(state)
         self._files = TargetFiles(secrets)
         self._cluster = cluster
+        self._saved_changes = state / saved_changes.NAME
         self._probes: dict[str, subprocess.Popen[bytes]] = {}  # still waiting for a reply
         self._dead: dict[str, list[MountedThere]] = {}  # containers may still have these
         self._containers = ContainerMounts(state / "nested.json", self._files.fenced_devices)
@@ -432,7 +435,13 @@ class LocalMountBackend:
     def _variables(self, target: str) -> dict[str, str]:
         metrics = {SOCKET_VARIABLE: str(self.metrics_socket(target))}
         note = {NOTE_VARIABLE: str(self._files.path(target, EVICTED))}
-        return self._key(target) | budget_variables(self._files.directory) | metrics | note
+        saved = {saved_changes.VARIABLE: str(self._saved_changes)}
+        return self._key(target) | budget_variables(self._files.directory) | metrics | note | saved
+
+    def apply_saved_changes(self) -> None:
+        """Start to apply what mounts have saved before the service's container or host ended."""
+        for saved in saved_changes.find_saved(self._saved_changes):
+            start_applier(saved, self._cluster, DataKey())
 
     def _key(self, target: str) -> dict[str, str]:
         """Return the environment variables that give the mount process its key, if it has one."""

@@ -200,6 +200,7 @@ def run(
     known_addresses.share_beside(sockets[0])
     with locked(state, math.inf if container else LOCK_TIMEOUT, "mount service"):
         machine = LocalMountBackend(state, secrets, cluster, flags)
+        machine.apply_saved_changes()
         clock = SystemClock()
         take_over = partial(machine.take_over, container) if container else None
         manager = MountManager(machine, MountList(state / "mounts.json"), clock, take_over)

@@ -111,6 +111,12 @@ class View:
             other.gaps[group] = self.gaps[group].copy()
         return other
 
+    def applied_changes(self) -> tuple[dict[bytes, bytes | None], list[tuple[bytes, bytes]]]:
+        """Return the `commit_local` that leads from the tree to this state, apart from `gaps`."""
+        overlay = self._overlay
+        changes = {key: value for key, (_, value) in overlay.items.items()}
+        return changes, [(start, end) for each in overlay.ranges.values() for start, end, _ in each]
+
     def copy_changes(self) -> Overlay:
         """Return a copy of the changes since the tree. Raises `Missing` if some are omitted."""
         self._overlay.close_gaps(self.gaps)

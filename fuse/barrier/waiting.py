@@ -1,8 +1,11 @@
 """The wait behind sync(2), syncfs(2) and an unmount.
 
 The kernel announces these calls by a WRITE to the barrier's device (`dfs.fuse.barrier.device`), and
-some also by SYNCFS or DESTROY. No signal interrupts them, and a shutdown must end. So the wait
-lasts while data moves, and otherwise fails after `TIMEOUT`. The mount keeps its changes.
+some also by SYNCFS. sync(2) cannot report an error, so a hard mount waits out an outage.
+
+An unmount must end, though, and no signal interrupts it. It has detached the mount when the WRITE
+arrives, so the wait of a detached mount fails after `TIMEOUT`, as does that of a soft mount.
+DESTROY follows, in which the mount commits its changes or saves them on the local disk.
 """
 
 import errno
@@ -34,16 +37,17 @@ class SyncBarrier:
         self,
         fs: FileSystem,
         collect: Callable[[], Awaitable[None]] = nothing,
-        on_failure: Callable[[], Awaitable[None]] = nothing,
+        is_attached: Callable[[], bool] = lambda: False,
+        last_commit: Callable[[], Awaitable[object]] = nothing,
     ) -> None:
         """`collect` returns when the mount has received the pages that the kernel is writing.
 
-        `on_failure` runs before a failed wait ends, in one task at a time.
+        `is_attached` says whether the mount is still at its mount point.
         """
         self._fs = fs
         self._collect = collect
-        self._on_failure = on_failure
-        self._failing = trio.Lock()
+        self._is_attached = is_attached
+        self._last_commit = last_commit
         self._failed_at = -inf
         self._failure = trio.Event()  # set from a failed wait until its changes are durable
 
@@ -56,19 +60,25 @@ class SyncBarrier:
     async def wait(self) -> None:
         """Wait until all earlier changes are durable. Raises `DfsError`."""
         try:
-            with move_on_unless_uploading(self._timeout(), self._fs.files.uploads):
-                await self._collect()
-                await self._sync()
-                return
-            raise FsError("the cluster does not accept the changes in time", errno.EIO)
+            while True:
+                with move_on_unless_uploading(self._timeout(), self._fs.files.uploads) as limit:
+                    await self._collect()
+                    await self._sync()
+                if not limit.cancelled_caught:
+                    return
+                if not (self._fs.session.hard and self._is_attached()):
+                    raise FsError("the cluster does not accept the changes in time", errno.EIO)
         except DfsError as e:
             if not self._failure.is_set():
-                log.warning("a sync or an unmount ends before the changes are durable: %s", e)
-            async with self._failing:
-                await self._on_failure()
+                log.warning("a sync ends before the changes are durable: %s", e)
             self._failed_at = trio.current_time()
             self._failure.set()
             raise
+
+    async def wait_for_unmount(self) -> None:
+        """Wait until all changes are durable, in the cluster or else on the local disk."""
+        await self._collect()
+        await self._last_commit()
 
     def _timeout(self) -> float:
         """One system call makes several waits in a row, and a shutdown makes several calls."""

@@ -400,6 +400,11 @@ class ContentHandlers(HandlerBase):
 
     @fuse_handler
     async def syncfs(self, ctx: FuseCaller) -> None:
-        """SYNCFS or DESTROY: make all acknowledged changes durable."""
+        """SYNCFS: make all acknowledged changes durable."""
         if not (self._fs.read_only or is_visitor(ctx.pid)):  # A visitor only collects dirty pages.
             await self.barrier.wait()
+
+    @fuse_handler
+    async def destroy(self) -> None:
+        """DESTROY: commit all acknowledged changes, or save them."""
+        await self.barrier.wait_for_unmount()

@@ -450,7 +450,10 @@ class RequestDecoder:
         await self._operations.syncfs(_caller(head))
         return _EMPTY
 
-    destroy = syncfs  # The last unmount of a `fuseblk` mount waits for it, and then disconnects.
+    async def destroy(self, _head: Head, _body: memoryview) -> Buffer:
+        """Secure all changes. The last unmount of a `fuseblk` mount waits, and then disconnects."""
+        await self._operations.destroy()
+        return _EMPTY
 
     async def fallocate(self, head: Head, body: memoryview) -> Buffer:
         """Extend a file, or clear a range of it."""

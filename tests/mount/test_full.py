@@ -103,6 +103,7 @@ def write_before_disks_fill(small, path, free_bytes):
         assert errno_of(os.fsync, fd) == errno.ENOSPC
     finally:
         assert errno_of(os.close, fd) in (0, errno.ENOSPC)
+    return data
 
 
 def write_until_refused(where, size, seconds, rnd):
@@ -215,16 +216,20 @@ def test_dead_space_is_freed_in_a_full_cluster(small, mounted):
 
 
 @pytest.mark.full
-def test_umount_reports_data_that_found_no_space(small, mounted):
+def test_umount_saves_data_that_found_no_space(small, mounted):
     name, where = mounted
     assert write_synced(where / "kept", b"kept" * MIB) == 0
-    write_before_disks_fill(small, where / "accepted", FLOOR // 4)
+    accepted = write_before_disks_fill(small, where / "accepted", FLOOR // 4)
     small.fill("chunks", FLOOR // 4)  # The garbage of other tests may have been collected.
     done = small.cluster.dfs("umount", where, check=False)
     assert done.returncode == 1
     assert "is unmounted, but its last writes did not reach the cluster: write-back" in done.stderr
-    small.cluster.mount(name, where)
+    assert "are saved in" in done.stderr
+    small.cluster.mount(name, where)  # The disks are still full.
     assert content(where / "kept") == b"kept" * MIB
+    small.remove_ballast()
+    small.cluster.dfs("saved-changes", "apply", "--wait")
+    assert content(where / "accepted") == accepted
 
 
 @pytest.mark.full

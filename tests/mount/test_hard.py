@@ -131,10 +131,10 @@ def test_programs_wait_can_be_killed_and_mounts_can_be_ended(cluster, service, t
             detach = pool.submit(service.ask, "detach", staged)
         force = pool.submit(cluster.dfs, "umount", "--force", tmp_path / "forced", check=False)
         plain = cluster.dfs("umount", tmp_path / "unmounted", check=False)
-    for result, path in ((plain, "/killed"), (force.result(), "/open")):
-        assert result.returncode == 1
-        assert f"were lost in {path}:" in result.stderr
-    with pytest.raises(DfsError, match="were lost in /killed:"):
+    assert plain.returncode == force.result().returncode == 1
+    assert "are saved in" in plain.stderr
+    assert "were lost in /open:" in force.result().stderr  # The writeback cache may have had more.
+    with pytest.raises(DfsError, match="are saved in"):
         detach.result()
     service.ask("detach", staged)
     assert not any(mounts_at(tmp_path / n) for n in ("forced", "unmounted", "claim", "pod"))
@@ -149,4 +149,7 @@ def test_programs_wait_can_be_killed_and_mounts_can_be_ended(cluster, service, t
         assert not list((tmp_path / name).glob("never*"))
         cluster.umount(tmp_path / name)
         assert cluster.dfs("cat", f"{name}:/patient").stdout.encode() == WRITTEN
-    assert cluster.dfs("cat", "shared:/killed").stdout.encode() == WRITTEN
+    for name in "shared", "unmounted", "claim":
+        wait_until(
+            lambda name=name: cluster.dfs("cat", f"{name}:/killed").stdout.encode() == WRITTEN
+        )

@@ -12,9 +12,8 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.hard.outages import DEADLINE, OutageRetrier
 from dfs.errors import FsError
-from dfs.fuse import ending
+from dfs.fuse import last_commit
 from dfs.fuse.upload_waits import move_on_unless_uploading
-from dfs.system.progress import ProgressDeadline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.support.plugins.pinned import violates
 
@@ -48,9 +47,9 @@ async def write(fs, mebibytes):
 
 async def unmount(fs):
     """Return the error of the last commit, if any."""
-    fs.outages.limit_waiting()
     try:
-        await ending.finish(fs, ProgressDeadline(DEADLINE, tuple, trio.current_time), tuple)
+        with contextlib.closing(last_commit.LastCommitter(fs, tuple)) as committer:
+            await committer.finish()
     except FsError as e:
         return e
     return None
@@ -117,7 +116,7 @@ async def test_an_unmount_waits_while_its_data_moves(deadline):
         began = trio.current_time()
         error = await unmount(fs)
     assert error is None
-    assert trio.current_time() - began > ending.FLUSH_TIMEOUT
+    assert trio.current_time() - began > last_commit.TIMEOUT
 
 
 @pytest.mark.mutant
@@ -141,7 +140,7 @@ async def test_bytes_that_reach_a_minority_do_not_prolong_an_unmount(deadline):
         for machine in world.machines[1:]:
             _, chunkserver = machine.names()
             world.network.isolate(chunkserver)
-        with trio.fail_after(1.5 * ending.FLUSH_TIMEOUT):
+        with trio.fail_after(1.5 * last_commit.TIMEOUT):
             assert await unmount(fs) is not None
 
 

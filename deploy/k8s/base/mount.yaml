@@ -59,11 +59,14 @@ spec:
             limits: {memory: 1Gi}
           volumeMounts:
             - {name: mnt, mountPath: /dfs, mountPropagation: Bidirectional}
+            - {name: saved-changes, mountPath: /var/lib/dfs-mounts/saved-changes}
             - {name: fuse, mountPath: /dev/fuse}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
       volumes:
         - name: mnt
           hostPath: {path: /var/lib/dfs/mnt/default, type: DirectoryOrCreate}
+        - name: saved-changes  # what the mount could not commit before its pod ended
+          hostPath: {path: /var/lib/dfs-mounts/saved-changes, type: DirectoryOrCreate}
         - name: fuse
           hostPath: {path: /dev/fuse, type: CharDevice}
         - name: cluster

@@ -364,7 +364,7 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
         except subprocess.TimeoutExpired:
             # The path is detached, so no later command could do it. A block volume still has the
             # path of its image mount, and ends by itself once the kernel has written everything.
-            if mount.kind == KIND and any(map(is_hard, servers)):
+            if mount.kind == KIND and servers:
                 _terminate(mount, servers)
                 process.communicate()
                 return

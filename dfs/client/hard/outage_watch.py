@@ -1,6 +1,7 @@
 """Logs the outages that a hard file system waits out, and ends the wait when it must close."""
 
 import logging
+from collections.abc import Callable
 from math import inf
 
 import trio
@@ -16,6 +17,7 @@ log = logging.getLogger(__name__)
 
 INTERVAL = 0.5  # seconds between checks
 LOG_AFTER = 5.0  # seconds; a failover is shorter
+LAST_WRITES_TIMEOUT = 5.0  # seconds in which an ending mount receives the kernel's cached writes
 GAVE_UP = "the cluster was unavailable when the volume was closed"
 
 
@@ -38,21 +40,28 @@ class OutageWatch:
         self._quota = quota
         self._kernel_writes = kernel_writes
         self._closing_since = inf
+        self._closing_timeout = DEADLINE
         self._daemons: Pids | None = None
+        self._save: Callable[[], bool] = lambda: True
+
+    def save_before_giving_up(self, save: Callable[[], bool], daemons: Pids) -> None:
+        """Make a mount's changes outlast its end. The waiting goes on if `save` returns False.
+
+        Giving up then loses nothing, so the part of an outage before `limit_waiting` counts too.
+        The time in which one of the local `daemons` is starved does not.
+        """
+        self._save = save
+        self._daemons = daemons
+        self._closing_timeout = LAST_WRITES_TIMEOUT
 
     def is_waiting(self) -> bool:
         """Whether operations may be waiting without a time limit, for the cluster or for space."""
         return self._session.in_outage or (self._session.hard and self._quota.awaits_space)
 
-    def limit_waiting(self, daemons: Pids | None = None) -> None:
-        """From now on, give up after `DEADLINE` further seconds of an outage.
-
-        Waits for space end sooner. The time of an outage in which one of the local `daemons` is
-        starved does not count.
-        """
+    def limit_waiting(self) -> None:
+        """From now on, give up after an outage of `DEADLINE`. Waits for space end sooner."""
         if self._session.hard:
             self._quota.limit_waiting()
-        self._daemons = self._daemons or daemons
         self._closing_since = min(self._closing_since, trio.current_time())
 
     async def run(self) -> None:
@@ -79,9 +88,11 @@ class OutageWatch:
                 soft_limit = ProgressDeadline(timeout, self._daemons, trio.current_time)
             if soft_limit is not None and not soft_limit.expired():
                 continue
-            if now >= max(since, self._closing_since) + DEADLINE:
-                self._give_up()
-                return
+            if now >= max(since + DEADLINE, self._closing_since + self._closing_timeout):
+                if self._save():
+                    self._give_up()
+                    return
+                self._closing_since = now + DEADLINE
 
     def _give_up(self) -> None:
         self._session.give_up(GAVE_UP)

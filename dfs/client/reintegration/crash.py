@@ -43,6 +43,8 @@ class ClientCrashes:
         self.message = ""  # once a crash is finished: what happened, and what the user should do
         self.revoked_upto = 0  # the number of the last handle that was revoked
         self.listeners: list[Callable[[], None]] = []  # for changes of these two
+        self.conflict = ""  # the first part of `message`, with the files that have lost changes
+        self.has_saved_copies = False  # whether a crash has left its files in `/lost+found`
         self._session = session
         self._files = files
         self._handles = handles
@@ -76,8 +78,10 @@ class ClientCrashes:
         else:
             advice = "All files that were open fail with EIO: restart the programs that use them"
         self.message = f"{why}. {advice}"
+        self.conflict = why
         if lost := self._files.errors.report.summary():
             self.message += f"; {lost}"
+            self.conflict += f"; {lost}"
         log.error("%s", self.message)
         if fences:
             self._session.fence(self.message)

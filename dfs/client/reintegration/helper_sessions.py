@@ -114,12 +114,16 @@ class HelperSessions(SessionRecovery):
             await closing.fence(self._router, lost.volume, self.sids[-1])
         else:
             self.succeed(self.nonce, self.sids[-1])
+        # Quotas are read from the client's own view, so the nodes that they miss must reach its
+        # cache. A new view must not evict the old tree from the cache of the stranded one, though.
+        nodes = None if lost.view.nodes is self._stranded.view.nodes else lost.view.nodes
         return Session(
             lost.cluster,
             lost.volume,
             mode="rwx" if lost.exclusive else lost.mode,
             name=lost.name,
             deadline=lost.deadline,
+            nodes=nodes,
             succession=self,
         )
 

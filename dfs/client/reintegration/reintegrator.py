@@ -4,13 +4,13 @@ import errno
 import logging
 import os
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from dfs.base.formatting import printable
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.files import Files
 from dfs.client.data.inode_paths import InodePaths
-from dfs.client.data.openfile import BufferCover
+from dfs.client.data.openfile import BufferCover, OpenFile
 from dfs.client.data.writing.write_errors import LossAudience
 from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.posix.namespace import Namespace
@@ -41,6 +41,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 MAX_FAILURES = 100  # attempts that fail although the leader responds
+
+
+class Unapplied(NamedTuple):
+    """The changes of a client that are not known to be in the journal."""
+
+    stranded: StrandedChanges
+    files: list[OpenFile]  # with buffered writes
 
 
 class Reintegrator:
@@ -77,6 +84,17 @@ class Reintegrator:
         if self._current is None:
             return ReintegrationResult(complete=False)
         return await self._current.attempt()
+
+    def strand(self, why: str) -> Unapplied | None:
+        """Lose the session if it is open, and return what a reintegration would have to settle."""
+        self._session.lose(why)
+        return None if self._current is None else self._current.unapplied()
+
+    def hand_over(self, why: str) -> None:
+        """End the session without a report of losses, because the result of `strand` is saved."""
+        if self._current is not None:
+            self._current.hand_over(why)
+        self._session.give_up(why)
 
     def report_unfinished(self) -> None:
         """Log the changes that are not durable, because the file system stops."""
@@ -138,6 +156,24 @@ class Reintegration:
             lock_keeper_id=self._sessions.sids[-1],
         )
 
+    def unapplied(self) -> Unapplied | None:
+        """Return the work that is left, or None after a crash."""
+        if self._reported:
+            return None
+        files = [file for file in self._files.dirty.files.values() if not file.orphan]
+        for ino, buffer in self._buffers.items():
+            files.append(OpenFile(ino))
+            files[-1].buffer = buffer
+        has_conflict = self._stranded.has_conflict or bool(self._conflict)
+        return Unapplied(self._replay.remainder()._replace(has_conflict=has_conflict), files)
+
+    def hand_over(self, why: str) -> None:
+        """Leave the work to another process. A sync that waits for it must still fail."""
+        self._reported = True
+        for file in [*self._files.dirty.files.values()]:
+            self._errors.record(file.ino, why)
+            self._files.dirty.drop(file)
+
     def _has_unchecked_writes(self) -> bool:
         is_settled = self._reported or self._sessions.keeps_locks
         return not is_settled and bool(self._errors.uncommitted())
@@ -196,6 +232,10 @@ class Reintegration:
             if not self._last_commit:
                 self._last_commit = last_commit_of(stranded.sid, stranded.since, recent)
             await replay.resolve(session, recent)
+            if stranded.has_conflict:
+                changed = (ino for op in replay.waiting for ino in merge.subjects(op))
+                why = "another client may have changed"
+                raise ReplayConflict(why, *changed, *self._errors.uncommitted())
             if locks_are_safe:
                 await replay.rehearse(session, scratch)
                 await replay.require_names_unused(session, recent, self._sessions.sids)
@@ -250,7 +290,7 @@ class Reintegration:
             theirs = await read_view(session, scratch, find)
             if theirs is None:
                 raise ReplayConflict("another client has removed", ino)
-            if file.only_appends:
+            if file.only_appends and not self._stranded.in_doubt:  # It must not be repeated.
                 continue
             versions[ino] = theirs.dataver
             # The version may also differ by a commit of the lost session that got no reply.
@@ -262,6 +302,8 @@ class Reintegration:
                 ours = items.Inode.decode(file.last_inode) if file.last_inode else None
             if ours is None or ours.dataver != theirs.dataver:
                 raise ReplayConflict(CHANGED, ino)
+            if self._stranded.in_doubt and (doubt := file.failures.in_doubt) is not None:
+                doubt.trace.committed = bool(doubt.trace.committed)  # It would show in `theirs`.
         return versions
 
     # ------------------------------------------------------------------ crashing
@@ -297,6 +339,7 @@ class Reintegration:
         for ino, path, saved, whole in reports:
             description = self._errors.report.add(path, self._conflict, saved, whole=whole)
             self._errors.record(ino, self._conflict, description, LossAudience.NO_HANDLE)
+        self._crashes.has_saved_copies = True
         self._crash()
 
     def _crash_without_saving(self) -> None:

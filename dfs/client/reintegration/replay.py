@@ -72,7 +72,7 @@ class StrandedReplay:
         places: KnownPlaces,
     ) -> None:
         self.waiting = [op for op in stranded.operations if not merge.is_housekeeping(op)]
-        sent = [op for op in self.waiting if op.number <= stranded.last_sent]
+        sent = [op for op in self.waiting if stranded.in_doubt or op.number <= stranded.last_sent]
         self._sent: SentOperations | None = None
         if sent:
             self._sent = SentOperations(stranded.sid, stranded.since, sent, atomic=False)
@@ -81,12 +81,20 @@ class StrandedReplay:
         self._chunks = chunks
         self._places = places
 
+    def remainder(self) -> StrandedChanges:
+        """What another process needs to continue from this point."""
+        stranded = self._stranded._replace(operations=[*self.waiting])
+        if self._sent is None:
+            return stranded._replace(last_sent=0)
+        return stranded._replace(in_doubt=stranded.in_doubt or self._sent.sid != stranded.sid)
+
     async def resolve(self, session: Session, recent: RecentCommits) -> None:
         """Remove the operations that earlier sessions have committed from `waiting`."""
         sent = self._sent
         if sent is None:
             return
-        last = last_commit_of(sent.sid, sent.since, recent)
+        is_unknown = self._stranded.in_doubt and not sent.atomic
+        last = () if is_unknown else last_commit_of(sent.sid, sent.since, recent)
         if not last:
             outcome = await session.read(partial(_infer_outcome, sent))
         elif sent.atomic:

@@ -47,7 +47,7 @@ from dfs.client.session.leases.lease_holder import LeaseHolder
 from dfs.client.session.locking.lock_client import LockClient
 from dfs.client.session.locking.lock_survey import LockSurvey
 from dfs.client.session.old_names import OldSessionNames
-from dfs.client.session.recovery import SessionRecovery
+from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.requests import closing
 from dfs.client.session.requests.flushing import FlushResponder
 from dfs.client.session.requests.forwarded_accesses import forward_accesses
@@ -174,9 +174,26 @@ class Session(OldSessionNames):
         `FsError`: EIO if no replica answers within the deadline, ENOSPC if their disks are full.
         """
         with slow_requests_of(self.cluster.rpc).listening(self._note_slow_request):
-            await self._watcher.open()
+            reintegrated = await self._state.reintegrate()  # None, unless `inherit` was called
+            if not self._state.fenced:
+                await self._watcher.open(reintegrated)
             task_status.started()
             await self._run_tasks()
+
+    def begin_as(self, sid: ids.SessionId, reader: Session) -> None:
+        """Stand for another process's lost session, so that a `FileSystem` can be built.
+
+        Until `run` has opened a session, this one has the parameters and the tree of `reader`.
+        """
+        self._follower.begin(sid, reader.view.root, reader.view.root_seq, reader.params.copy())
+
+    def inherit(self, stranded: StrandedChanges) -> None:
+        """Follow `begin_as`. `run` then makes one attempt at a reintegration before it opens."""
+        self._state.inherit(stranded)
+
+    def last_commit_of(self, nonce: bytes) -> LastCommit:
+        """The last commit of an earlier session of this client, or () if it is unknown."""
+        return self._state.last_commits.get(nonce, ())
 
     def _note_slow_request(self, method: str) -> None:
         self._state.note_slow_request(method)

@@ -46,6 +46,7 @@ class SessionPhase(Enum):
     | OPENING | `begin`          | OPEN                                                    |
     | OPENING | `start_closing`  | CLOSED                                                  |
     | OPEN    | `lose`           | OPENING, or ENDED if the session cannot be replaced     |
+    | OPEN    | `inherit`        | OPENING                                                 |
     | OPEN    | `start_closing`  | CLOSING                                                 |
     | CLOSED  | `begin`          | CLOSING: an open request that was in flight succeeded   |
     | any     | `give_up`        | ENDED                                                   |
@@ -209,6 +210,13 @@ class SessionState:
             self.stranded = self._strand(locks)
         self.due_loss = ""
         self.hooks.notify_fenced(discard, self.pending.lose(None if self.stranded else error))
+
+    def inherit(self, stranded: StrandedChanges) -> None:
+        """Take the session that `begin` has described for one that another process has lost."""
+        self._enter(SessionPhase.OPENING)
+        self.nonce = stranded.nonce
+        self.stranded = stranded
+        self.hooks.notify_fenced(True, set())
 
     def lose_before_next_change(self, why: str) -> None:
         """`lose` the session just before the journal next changes the items of the view.

@@ -27,11 +27,11 @@ UNLOGGED = {
         version, volume info, volume list, warmup, watch, where""",
     "They change files or keys, as any client does.": """
         chmod, chown, conflicts, cp, fsck, kv add, kv delete, kv discard, kv import, kv increment,
-        kv put, mkdir, mv, put, restore, rm, site sync, sync""",
+        kv put, mkdir, mv, put, restore, rm, saved-changes apply, site sync, sync""",
     "They change only this machine, and send no request for that.": """
         client log-level, cluster down, cluster init, cluster recover, cluster up, context add,
         context remove, context use, mount, mount-point protect, mount-point release, node format,
-        node setup, umount""",
+        node setup, saved-changes discard, saved-changes list, umount""",
     "They run a service or a workload, whose changes are those of other commands.": """
         backup fill-claims, bench, csi, dashboard, kubernetes-failover, kubernetes-setup, kv serve,
         mount-service, s3 serve""",

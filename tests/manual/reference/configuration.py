@@ -92,6 +92,7 @@ VARIABLES = """
 | `DFS_ZONE` | that of the nodes on this machine | The [zone](../kv.md#zones) of `dfs kv`, its gateway and `dfs.connect`. Same as `dfs --zone`. |
 | `DFS_LOG` | no log; `info` for `dfs csi` | Log level of a command: `debug`, `info`, `warning` or `error`. |
 | `DFS_MAX_VOLUMES` | what fits into memory | The [volumes per node](../mount-memory.md#volumes-per-node) that `dfs csi` reports. Same as `--max-volumes`. |
+| `DFS_SAVED_CHANGES` | [by user](limits.md#saved-changes) | Where mounts [save changes](../mounting.md#saved-changes). The mount service uses `saved-changes` in its `--state`. |
 | `DFS_CLIENT_NOTE` | none | Set by the unit `dfs-mount@` and the Compose service `mount`, so that a mount that is restarted after a crash cannot escape a [fence](../clients.md#fences). |
 | `DFS_EVICTION_NOTE` | none | Set by the mount service, so that it does not restore an [evicted](../clients.md#evicting-a-client) or fenced mount. |
 | `DFS_KNOWN_ADDRESSES` | none | Set by the mount service and the CSI driver: the directory in which they keep the addresses of the daemons for an outage of DNS. |

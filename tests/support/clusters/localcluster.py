@@ -101,6 +101,7 @@ class LocalCluster:
         self.mounts = []
         self.env = {**os.environ, "DFS_CLUSTER": str(self.dir / "cluster.json"), "NO_COLOR": "1"}
         self.env["DFS_BACKUP_TIMER"] = "0"  # Benchmarks too start their backups themselves.
+        self.env["DFS_SAVED_CHANGES"] = str(self.dir / "saved-changes")
 
     def steer_collectors(self, flag):
         """`--pause` or `--resume` the GC cycles. Under `dfs gc pause`, they still do most work."""

@@ -51,7 +51,7 @@ def test_help_lists_each_command_once_under_a_heading():
     sections = re.split(r"^\S.* commands:$", run("--help").output, flags=re.MULTILINE)[1:]
     listed = [re.findall(r"^  (\S+)", section, re.MULTILINE) for section in sections]
     assert [name for names in listed for name in names] == list(COMMANDS)
-    assert ["volume", "quota", "mount", "umount", "mount-point", "warmup", "s3"] in listed
+    assert "volume quota mount umount mount-point saved-changes warmup s3".split() in listed  # noqa: SIM905
 
 
 def test_every_option_is_explained_and_no_summary_is_cut_off():

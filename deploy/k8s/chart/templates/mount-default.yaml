@@ -46,11 +46,14 @@ spec:
             timeoutSeconds: 25
           volumeMounts:
             - {name: mnt, mountPath: /dfs, mountPropagation: Bidirectional}
+            - {name: saved-changes, mountPath: /var/lib/dfs-mounts/saved-changes}
             - {name: fuse, mountPath: /dev/fuse}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
       volumes:
         - name: mnt
           hostPath: {path: /var/lib/dfs/mnt/default, type: DirectoryOrCreate}
+        - name: saved-changes  # what the mount could not commit before its pod ended
+          hostPath: {path: /var/lib/dfs-mounts/saved-changes, type: DirectoryOrCreate}
         - name: fuse
           hostPath: {path: /dev/fuse, type: CharDevice}
         {{- include "dfs.clusterVolume" . | nindent 8 }}

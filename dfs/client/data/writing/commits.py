@@ -572,12 +572,16 @@ class FileCommitter:
             return size + max(0, file.buffer.end - attempt.segments[-1].end)
         return file.size_with_writes(size)
 
+    def unanswered(self, file: OpenFile) -> CommitInDoubt | None:
+        """The commit of the file's writes whose result has not been dealt with, if there is one."""
+        return file.failures.in_doubt or self._in_flight.get(file)
+
     def has_landed(self, file: OpenFile, last_commit: LastCommit) -> bool:
         """Whether all buffered writes are in a commit that took effect, but got no reply.
 
         `last_commit` is that of the session that was just lost.
         """
-        attempt = file.failures.in_doubt or self._in_flight.get(file)
+        attempt = self.unanswered(file)
         if attempt is None or not file.buffer.consists_of(attempt.segments):
             return False
         trace = attempt.trace

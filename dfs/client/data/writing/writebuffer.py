@@ -357,7 +357,11 @@ class WriteBuffer:
 
     def consists_of(self, segments: Sequence[DirtySegment]) -> bool:
         """Whether nothing was written since these segments, given in order, were in the buffer."""
-        return not _written_since(self.segments(), segments)
+        return not self.written_since(segments)
+
+    def written_since(self, segments: Sequence[DirtySegment]) -> list[DirtySegment]:
+        """Return the segments that are newer than these, which are given in order."""
+        return _written_since(self.segments(), segments)
 
     def remove_committed(self, committed: Sequence[DirtySegment]) -> None:
         """Remove the committed segments, given in order, except where newer data was written."""

@@ -24,6 +24,11 @@ class CommitTrace:
         """Whether the transaction was sent and its outcome is unknown."""
         return self._number > 0 and self.committed is None
 
+    @property
+    def position(self) -> tuple[int, int]:
+        """The number of the request, and the index of the transaction in it."""
+        return self._number, self._index
+
     def note_sending(self, nonce: bytes, number: int, index: int) -> None:
         """Record that the transaction is about to be sent."""
         self.nonce = nonce

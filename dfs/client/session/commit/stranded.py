@@ -40,6 +40,9 @@ class StrandedChanges(NamedTuple):
     locks: list[HeldLock]
     was_due: bool = False  # see `SessionState.lose_before_next_change`
     retained: Retained = MappingProxyType({})
+    # These two are set only in changes that an earlier process has saved (`dfs.client.saved`).
+    in_doubt: bool = False  # Unknown sessions may have committed any part of them.
+    has_conflict: bool = False  # None of them may be applied.
 
 
 class ReintegrationResult(NamedTuple):

@@ -9,7 +9,7 @@ from dfs.base.ids import COUNTER_BITS, ROOT_INO
 from dfs.client.session.router import ALIVE_MARGIN
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError, InUse, leaves
-from dfs.fuse import ending
+from dfs.fuse.last_commit import LastCommitter
 from dfs.volume.grants.evictions import eviction_behind
 from tests.unit.client.support import VOLUME, filesystem, names, new_leader
 
@@ -92,7 +92,7 @@ async def test_the_last_error_of_an_ended_exclusive_mount_is_an_eviction():
     async with filesystem(leader, seed=1, mode="rwx", flush=False) as fs:
         leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(1)
-        for step in (ending.finish(fs, give_up=None, daemons=tuple), fs.shut_down()):
+        for step in (LastCommitter(fs, daemons=tuple).finish(), fs.shut_down()):
             with pytest.raises(FsError) as caught:
                 await step
             assert eviction_behind(caught.value)

@@ -1,0 +1,1 @@
+"""The uncommitted changes of a client that has had to end. README.md has the design."""

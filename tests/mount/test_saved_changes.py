@@ -1,0 +1,138 @@
+"""A mount that ends in an outage saves its changes, and they arrive when the cluster returns."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from subprocess import PIPE
+
+import pytest
+
+from dfs.mounts.mount_users import pids
+from dfs.system.command_line import command_line
+from dfs.system.vfs.mountinfo import mounts_at
+from tests.support.clusters.localcluster import wait_gone
+from tests.support.waiting import wait_until
+
+pytestmark = [
+    pytest.mark.mount,
+    pytest.mark.full,
+    pytest.mark.kernel_transport("about a supervisor"),
+]
+
+# With this `sitecustomize`, a mount gives up after seconds of an outage.
+HURRIED = """
+import sys
+if "fuse" in sys.orig_argv or "dfs.fuse" in sys.orig_argv:
+    from dfs.client.hard import outage_watch
+    from dfs.fuse.barrier import waiting
+    outage_watch.DEADLINE = outage_watch.LAST_WRITES_TIMEOUT = waiting.TIMEOUT = 1.0
+"""
+OPEN = b"open file " * 50_000
+WRITER = f"""
+import os, sys
+file = os.open("open", os.O_CREAT | os.O_WRONLY)
+os.fsync(file)
+print(flush=True)
+sys.stdin.readline()
+os.write(file, {OPEN[:10]} * {len(OPEN) // 10})
+os.rename("closed", "renamed")
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.fixture
+def hurried(cluster, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(HURRIED)
+    return {"PYTHONPATH": str(tmp_path)}
+
+
+@contextlib.contextmanager
+def writing_in_an_outage(cluster, where, variables, *options):
+    """Mount the volume v, stop its cluster, and keep a file with unsynced writes open."""
+    where.mkdir()
+    cluster.mounts.append(where)
+    cluster.dfs("mount", *options, "v", where, variables=variables)
+    log = cluster.dir / "log" / "mount-v.log"
+
+    def has_lease():
+        (where / "closed").write_text("earlier")
+        return "acquired the write lease" in log.read_text()
+
+    wait_until(has_lease)
+    command = [sys.executable, "-S", "-c", WRITER]
+    with subprocess.Popen(command, cwd=where, stdin=PIPE, stdout=PIPE, bufsize=0) as program:
+        try:
+            assert program.stdout.readline()
+            for node in cluster.nodes:
+                cluster.kill(node)
+            program.stdin.write(b"\n")
+            assert program.stdout.readline()
+            yield
+        finally:
+            program.kill()  # Its close would wait for the cluster.
+
+
+def saved_changes(cluster):
+    return json.loads(cluster.dfs("saved-changes", "list", "--json").stdout)
+
+
+def appliers(cluster):
+    place = os.fsencode(cluster.dir / "saved-changes")
+    return [pid for pid in pids() if any(word.startswith(place) for word in command_line(pid))]
+
+
+def power_off(cluster):
+    """End the process that the mount has left, as the end of its machine or its container does."""
+    wait_until(lambda: appliers(cluster))
+    for pid in appliers(cluster):
+        os.kill(pid, signal.SIGKILL)
+        wait_gone(pid)
+
+
+def require_files(cluster):
+    assert cluster.dfs("ls", "v:/").stdout.split() == ["open", "renamed"]
+    assert cluster.dfs("cat", "v:/open").stdout.encode() == OPEN
+
+
+def test_the_changes_of_a_forced_unmount_arrive_by_themselves_and_are_encrypted_until_then(
+    cluster, tmp_path, hurried
+):
+    key = tmp_path / "key"
+    key.write_text("a long enough secret")
+    cluster.env["DFS_KEY_FILE"] = str(key)
+    cluster.dfs("volume", "create", "--encrypt", "--quota-bytes", "1G", "v")
+    with writing_in_an_outage(cluster, tmp_path / "m", hurried):
+        assert "are saved in" in cluster.refused("umount", "--force", tmp_path / "m")
+    assert not mounts_at(tmp_path / "m")
+    (saved,) = saved_changes(cluster)
+    assert (saved["volume"], saved["mountpoint"]) == ("v", str(tmp_path / "m"))
+    assert OPEN[:100] not in Path(saved["path"], "changes").read_bytes()
+    key.rename(tmp_path / "moved")
+    cluster.env["DFS_KEY_FILE"] = str(tmp_path / "moved")
+    cluster.up()
+    wait_until(lambda: not appliers(cluster), timeout=120)
+    require_files(cluster)
+    assert saved_changes(cluster) == []
+
+
+@pytest.mark.parametrize("options", [(), ("--exclusive",)], ids=["shared", "exclusive"])
+def test_a_plain_unmount_returns_once_the_changes_are_saved_and_the_next_mount_has_them(
+    cluster, tmp_path, hurried, options
+):
+    cluster.dfs("volume", "create", "v")
+    where = tmp_path / "m"
+    with writing_in_an_outage(cluster, where, hurried, *options):
+        pass
+    wait_until(lambda: subprocess.run(["umount", "-c", "-i", where], check=False).returncode == 0)
+    assert len(saved_changes(cluster)) == 1
+    power_off(cluster)
+    cluster.up()
+    cluster.dfs("mount", *options, "v", where)
+    assert (where / "open").read_bytes() == OPEN
+    assert saved_changes(cluster) == []
+    require_files(cluster)
