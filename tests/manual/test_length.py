@@ -4,6 +4,7 @@ import pytest
 from manual.generate import GENERATORS
 from manual.pages import ROOT, all_pages
 
+CHANGELOG = "docs/changelog.md"  # It grows with each release, and nobody reads it to the end.
 JSON_FIELDS = "docs/reference/json.md"  # It grows with the commands, so it has its own budget.
 
 
@@ -21,7 +22,8 @@ def words_in(pages):
     ids=["guides", "performance", "json"],
 )
 def test_pages_stay_within_their_budget_of_words(patterns, budget):
-    words = words_in(page for pattern in patterns for page in ROOT.glob(pattern))
+    pages = {page for pattern in patterns for page in ROOT.glob(pattern)}
+    words = words_in(pages - {ROOT / CHANGELOG})
     assert 0 < words <= budget, "delete what `--help`, error messages or the reference repeat"
 
 
