@@ -14,7 +14,9 @@ from dfs.daemon.datadir import DIRECTORIES, PROGRAMS
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 UNITS = sorted((DEPLOY / "systemd").glob("*.service"))
-HOOKS = [DEPLOY / f"systemd/dfs-{name}.service" for name in ("credential", "shutdown")]
+HOOKS = [
+    DEPLOY / f"systemd/dfs-{name}.service" for name in ("credential", "saved-changes", "shutdown")
+]
 SCRIPTS = sorted(DEPLOY.glob("*.sh"))
 
 # The units use nothing else.  `systemd-analyze verify` of this version, which Debian 11 has, accepts
