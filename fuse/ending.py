@@ -25,7 +25,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.hard.outages import DEADLINE
 from dfs.errors import DfsError
 from dfs.fuse.cache.coherence import KernelCache
-from dfs.fuse.last_commit import eviction_of
+from dfs.fuse.closing.last_commit import eviction_of
 from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.transport import FuseTransport

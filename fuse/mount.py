@@ -36,6 +36,8 @@ from dfs.fuse.barrier.waiting import SyncBarrier, nothing
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.eviction import evict_by_remounting
 from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.closing.last_commit import LastCommitter
+from dfs.fuse.closing.saving import ChangeSaver
 from dfs.fuse.conflicts import ConflictReporter
 from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.ids.grouped import GroupedOperations
@@ -48,7 +50,6 @@ from dfs.fuse.image.replay import ReplayOperations
 from dfs.fuse.kernel.last_sweep import drop_last_pages
 from dfs.fuse.kernel.mounting import unmount
 from dfs.fuse.kernel.transport import KernelTransport
-from dfs.fuse.last_commit import LastCommitter
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.claims import DatabaseClaims
 from dfs.fuse.locking.mount_locks import MountLocks
@@ -59,7 +60,6 @@ from dfs.fuse.processes.guard import abort_connection, guarded
 from dfs.fuse.processes.prober import StatProber
 from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.protocol import InitFeature
-from dfs.fuse.saving import ChangeSaver
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
 from dfs.fuse.upload_waits import showing_uploads

@@ -41,13 +41,13 @@ from dfs.daemon.metrics import parse_listen
 from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
 from dfs.fuse.arguments import MountArguments, for_mount_processes, parse
+from dfs.fuse.closing.last_commit import describe_losses, eviction_of
+from dfs.fuse.closing.saving import ChangeSaver
 from dfs.fuse.kernel_clock import KernelClock
-from dfs.fuse.last_commit import describe_losses, eviction_of
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.protocol import InitFeature
-from dfs.fuse.saving import ChangeSaver
 from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.forked_supervisor import ForkedSupervisor
 from dfs.fuse.survive.key_log import LoggedKey

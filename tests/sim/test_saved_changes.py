@@ -191,7 +191,7 @@ async def work_until_the_end(world, random, directory, trace, **options):
 
 async def apply_under_faults(world, random, saved, trace):
     for fault in (*random.choices(("kill", "outage"), k=random.choice((0, 0, 1, 2))), *[None] * 9):
-        if saved is None or not saved.exists():
+        if saved is None or not saved.is_kept():
             return
         async with trio.open_nursery() as nursery:
 

@@ -12,7 +12,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.hard.outages import DEADLINE, OutageRetrier
 from dfs.errors import FsError
-from dfs.fuse import last_commit
+from dfs.fuse.closing import last_commit
 from dfs.fuse.upload_waits import move_on_unless_uploading
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.support.plugins.pinned import violates

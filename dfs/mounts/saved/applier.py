@@ -114,7 +114,7 @@ def local_errors(saved: SavedChanges) -> Iterator[None]:
     try:
         yield
     except OSError as e:
-        if saved.exists():
+        if saved.is_kept():
             raise FsError(f"{e.filename or saved.path}: {e.strerror}", e.errno or errno.EIO) from e
 
 

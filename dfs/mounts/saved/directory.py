@@ -44,7 +44,7 @@ def saved_directory() -> Path:
 def find_saved(directory: Path) -> list[SavedChanges]:
     """Return the saved changes in a directory. Raises `OSError`."""
     found = map(SavedChanges, sorted(pathcheck.matching(directory, "*-*")))
-    return [saved for saved in found if saved.exists()]
+    return [saved for saved in found if saved.is_kept()]
 
 
 class SavedChanges:
@@ -114,7 +114,7 @@ class SavedChanges:
                 is_first = True
             yield is_first
 
-    def exists(self) -> bool:
+    def is_kept(self) -> bool:
         """Whether the changes are still saved."""
         return pathcheck.exists(self._file)
 

@@ -38,7 +38,8 @@ WORK += "def work():\n  end = time.process_time() + 0.1\n  while time.process_ti
 HURRIED_MOUNT = """
 import sys
 from dfs.client.hard import outage_watch
-from dfs.fuse import ending, last_commit, program
+from dfs.fuse import ending, program
+from dfs.fuse.closing import last_commit
 program.DEADLINE = ending.DEADLINE = outage_watch.DEADLINE = 5.0
 ending.FLUSH_TIMEOUT = last_commit.TIMEOUT = 6.0
 sys.exit(program.main(sys.argv[3:]))

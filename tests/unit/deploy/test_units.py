@@ -24,7 +24,8 @@ SCRIPTS = sorted(DEPLOY.glob("*.sh"))
 OLDEST_SYSTEMD = 247
 OLD_SPECIFIERS = set("%int")
 OLD_DIRECTIVES = """
-    After Before CapabilityBoundingSet Conflicts DefaultDependencies Description Documentation
+    After Before CapabilityBoundingSet ConditionDirectoryNotEmpty Conflicts DefaultDependencies
+    Description Documentation
     Environment EnvironmentFile ExecReload ExecStart ExecStartPre ExecStop ExecStopPost Group
     KillMode LimitNOFILE LoadCredential LockPersonality LogsDirectory Nice NoNewPrivileges
     NotifyAccess OOMPolicy OnCalendar PathChanged PrivateDevices PrivateTmp ProtectControlGroups

@@ -17,7 +17,7 @@ from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.session.commit.write_lease import WriteLease
 from dfs.client.session.session import Session
 from dfs.errors import FsError
-from dfs.fuse.last_commit import commit_last_writes
+from dfs.fuse.closing.last_commit import commit_last_writes
 from dfs.system.progress import ProgressDeadline
 from dfs.volume import entries, extents, items
 from dfs.volume.fsck.check import check

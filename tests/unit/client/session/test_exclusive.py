@@ -9,7 +9,7 @@ from dfs.base.ids import COUNTER_BITS, ROOT_INO
 from dfs.client.session.router import ALIVE_MARGIN
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError, InUse, leaves
-from dfs.fuse.last_commit import LastCommitter
+from dfs.fuse.closing.last_commit import LastCommitter
 from dfs.volume.grants.evictions import eviction_behind
 from tests.unit.client.support import VOLUME, filesystem, names, new_leader
 

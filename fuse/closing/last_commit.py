@@ -13,7 +13,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.hard.outage_watch import GAVE_UP
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
-from dfs.fuse.saving import ChangeSaver
+from dfs.fuse.closing.saving import ChangeSaver
 from dfs.mounts.local_waits import move_on_at_expiry, move_on_unless_starved, sampled_deadline
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
 from dfs.volume.grants.evictions import self_eviction
