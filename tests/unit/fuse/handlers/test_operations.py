@@ -276,7 +276,7 @@ def test_a_startup_failure_is_reported_to_the_parent(tmp_path, capsys):
     (tmp_path / "mnt").mkdir()
     cluster = str(tmp_path / "cluster.json")
     arguments = ["--cluster", cluster, "--volume", "v", "--ready-fd", str(write)]
-    assert main([*arguments, str(tmp_path / "mnt")]) == 1
+    assert main([*arguments, "--no-survive", str(tmp_path / "mnt")]) == 1
     with os.fdopen(read) as line:
         assert line.readline().startswith("error 27: cluster file")
     assert "dfs cluster init" in capsys.readouterr().err
