@@ -97,7 +97,7 @@ def warm_up_mount():
 
 
 def sync_mount():
-    """End a workload's unsynced changes.  FUSE ignores syncfs, but passes a directory's fsync on."""
+    """End a workload's unsynced changes.  Most FUSE mounts ignore syncfs, but get an fsync."""
     fd = os.open(A.dir, os.O_RDONLY)
     try:
         if ctypes.CDLL(None, use_errno=True).syncfs(fd):
