@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 
 from dfs.admin.mounting.block_mounts import IMAGE_MOUNTS
+from dfs.admin.mounting.unmount import end_image_mount
+from dfs.block import lifetime
 from dfs.block.stack import stack_at, stack_over
 from dfs.block.upper import kept_closed, opened_upper
 from dfs.client.opening import open_volume
@@ -123,12 +125,17 @@ def test_the_cached_writes_of_a_raw_device_are_stored_by(blocks, command):
     volume = blocks.create("raw", "16M")
     target = blocks.mount(volume)
     supervisor = supervisor_of(target)
+    stack = stack_at(target)
+    (image,) = image_mounts(volume)
     assert os.listdir(target) == ["device"]
     with (target / "device").open("r+b") as device:
         device.write(b"written by dd" * 100_000)
     subprocess.run(["umount", target] if command == "umount" else ["sync"], check=True)
     with contextlib.suppress(ProcessLookupError):  # It ends soon after an unmount.
         kill_supervisor(supervisor)
+    if command == "umount":  # No target leads to the dead stack any more.
+        lifetime.release(stack)
+        end_image_mount(Path(image.point))
     stored = blocks.directory() / "image"
     blocks.cluster.dfs("get", f"{volume}:/image", stored)
     assert stored.read_bytes().startswith(b"written by dd" * 100_000)
