@@ -5,6 +5,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 from pathlib import Path
 from random import Random
 
@@ -40,7 +41,7 @@ def released(service, volume):
     """Act as a successor that stops the mount process and dies at the end of the block."""
     connection, offer = takeover.request_offer(service.state / f"run/mount-{volume}.pid")
     with connection:
-        for descriptor in offer[1:]:
+        for descriptor in (offer.log, offer.device, offer.session_file, *offer.barrier):
             os.close(descriptor)
         connection.send(takeover.RELEASE)
         assert takeover.receive(connection) == takeover.RELEASED
@@ -63,6 +64,7 @@ def test_an_upgrade_and_a_rollback_keep_files_open(container, shared_cluster):
             os.kill(*servers_of(new.holder(target)), signal.SIGKILL)
 
     for target in targets:
+        subprocess.run(["sync", "-f", target], check=True)  # It fails if the barrier has ended.
         (target / "last").write_text("not synced")
     assert new.end() == 0
     for target in targets:
