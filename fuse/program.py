@@ -42,6 +42,7 @@ from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
 from dfs.fuse.arguments import MountArguments, for_mount_processes, parse
 from dfs.fuse.closing.last_commit import describe_losses, eviction_of
+from dfs.fuse.closing.salvage import keep_copies
 from dfs.fuse.closing.saving import ChangeSaver
 from dfs.fuse.kernel_clock import KernelClock
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
@@ -130,7 +131,7 @@ async def mount(
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(trim_heap_periodically)
-        recovery = None if handoff is None else await _begin_recovery(cluster, options, handoff)
+        recovery = None if handoff is None else await _begin_recovery(cluster, arguments, handoff)
         if recovery is not None:
             nursery.start_soon(recovery.log.slabs.trim_periodically)
         if InitFeature.AUTO_INVAL_DATA not in cache_features(arguments, recovery):
@@ -210,13 +211,13 @@ def _session_mode(options: MountOptions) -> Literal["ro", "rw", "rwx"]:
 
 
 async def _begin_recovery(
-    cluster: Cluster, options: MountOptions, handoff: SupervisorHandoff
+    cluster: Cluster, arguments: MountArguments, handoff: SupervisorHandoff
 ) -> MountRecovery:
     """Return the state that the supervisor keeps, once this process may open the volume."""
     if handoff.predecessor >= 0:
-        await check_volume(cluster, options.volume, writable=not options.read_only)
+        await check_volume(cluster, arguments.volume, writable=not arguments.read_only)
         await request_release(handoff.predecessor)
-    recovery = MountRecovery(handoff)
+    recovery = MountRecovery(handoff, keep_copies=partial(keep_copies, arguments=arguments))
     await recovery.cache_timeout.wait()
     return recovery
 

@@ -16,6 +16,14 @@ log = logging.getLogger(__name__)
 _ENDING = "the mount is ending, and its last changes are not in the cluster yet"
 
 
+def saved_message(saved: SavedChanges, size: int) -> str:
+    """Tell the user where changes of about this many bytes are, and what happens next."""
+    return (
+        f"{human_size(size)} of changes are saved in {saved.path}, and are applied when the cluster"
+        " can take them: see `dfs saved-changes list`"
+    )
+
+
 class ChangeSaver:
     """Moves the changes of one mount to the local disk, and leaves them to another process."""
 
@@ -51,10 +59,7 @@ class ChangeSaver:
         try:
             with SavedChanges.creating(directory, header, changes, self._key.sealer()) as saved:
                 self._fs.reintegrator.hand_over(_ENDING)
-                self.message = (
-                    f"{human_size(changes.size)} of changes are saved in {saved.path}, and are"
-                    " applied when the cluster can take them: see `dfs saved-changes list`"
-                )
+                self.message = saved_message(saved, changes.size)
         except OSError as e:
             if not self.message:
                 problem = (

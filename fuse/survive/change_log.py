@@ -23,6 +23,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from struct import Struct
+from typing import NamedTuple
 
 from dfs.base.codec import Buffer, pack, unpack
 from dfs.client.data.writing.commits import UNKNOWN_APPEND
@@ -44,7 +45,7 @@ from dfs.volume.items import ENTRY, inode_key
 log = logging.getLogger(__name__)
 
 # A logged operation: its `oldest`, the ranges that it has read, and the items that it changes.
-_Operation = tuple[int, object, Sequence[tuple[bytes, bytes | None]]]
+_Operation = tuple[int, Ranges, Sequence[tuple[bytes, bytes | None]]]
 
 _WRITE, _OPERATION, _BATCH_SENT = RecordKind.WRITE, RecordKind.OPERATION, RecordKind.BATCH_SENT
 _APPEND_COMMIT, _DATA_COMMIT = RecordKind.APPEND_COMMIT, RecordKind.DATA_COMMIT
@@ -55,6 +56,15 @@ _PIECE = Struct("@QQQ")  # start of a WRITE record: inode, offset, whether it is
 _GUARD = Struct("@Qq")  # inode, version of its content
 _NUMBER = Struct("@Q")
 Piece = tuple[int, int, int, bytes | None]  # number, inode, offset, data; None: a truncation
+
+
+class LogBacklog(NamedTuple):
+    """The changes in a handoff log, before the last commit of their session is known."""
+
+    operations: list[tuple[int, _Operation]]  # each after the first commit that carries it
+    writes: dict[int, list[tuple[int, int, bytes]]]  # see `_apply_truncations`
+    commits: dict[int, tuple[int, int, int]]  # by inode: the last WRITE record, `no` and `index`
+    is_exact: bool  # The log lacks nothing, and has no writes that a newer version may rule out.
 
 
 class LoggedChanges(ChangeRecorder):
@@ -225,6 +235,29 @@ class LoggedChanges(ChangeRecorder):
 
     # ------------------------------------------------------------------ recovery
 
+    def backlog(self) -> LogBacklog:
+        """Return the recorded changes for a process that cannot recover them."""
+        handoff = self._handoff
+        sent = sorted((n, _NUMBER.unpack(no)[0]) for n, no in handoff.records(_BATCH_SENT))
+        operations = []
+        for number, data in handoff.records(_OPERATION):
+            _, no = next(iter(sent[bisect_right(sent, (number, 0)) :]), (0, _UNKNOWN_COMMIT))
+            operations.append((no, unpack(data)))
+        commits = {}
+        for kind in (_APPEND_COMMIT, _DATA_COMMIT):
+            for _, data in handoff.records(kind):
+                ino, upto, no, index = _COMMIT.unpack(data)
+                commits[ino] = upto, no, index
+        in_operations = self._leased_appends()
+        pieces = [
+            piece
+            for number, data in handoff.records(_WRITE)
+            if number > in_operations.get((piece := _decode_piece(number, data))[1], 0)
+        ]
+        is_unknown = any(no == _UNKNOWN_COMMIT for _, no, _ in commits.values())
+        is_exact = not (is_unknown or self._guards or handoff.numbers(RecordKind.OVERFLOW))
+        return LogBacklog(operations, _apply_truncations(pieces), commits, is_exact)
+
     async def restore(
         self,
         fs: FileSystem,
@@ -233,12 +266,13 @@ class LoggedChanges(ChangeRecorder):
         on_lost: Callable[[], None] = lambda: None,
         *,
         was_closed: bool = False,
+        keep_copies: Callable[[], None] = lambda: None,
     ) -> bool:
         """Redo the previous process's changes or report them as lost, then begin to record.
 
         `last_commit` is that of its session, or () if unknown.  Returns whether the recovery is
         complete.  `on_resolved` gets that result as soon as no record refers to the old session.
-        `on_lost` is called before the records of lost changes are dropped.
+        `keep_copies` and `on_lost` are called before the records of lost changes are dropped.
         `was_closed` is the result of `LoggedSessions.find_final_commit`.
 
         A known `last_commit` is (request number, journal seq, the result of each transaction).
@@ -277,6 +311,7 @@ class LoggedChanges(ChangeRecorder):
             durable = max(journaled, dict(sent).get(WITNESSED, 0))
             written = unknown | _apply_truncations(pieces).keys()
             if _report_losses(fs, operations, durable, written) or overflowed:
+                keep_copies()
                 on_lost()
             # After `on_resolved`, the next process would take these writes for those of the current
             # session, and replay them over what other clients have written.
@@ -335,13 +370,17 @@ class LoggedChanges(ChangeRecorder):
                     committed[ino] = upto
                 elif was_committed(last_commit, no, index):
                     committed[ino] = upto
+        return committed | self._leased_appends(), unknown
+
+    def _leased_appends(self) -> dict[int, int]:
+        """Each inode's last WRITE record whose data a recorded operation carries."""
         operations = set(self._handoff.numbers(_OPERATION))
+        found = {}
         for number, data in self._handoff.records(RecordKind.LEASED_APPEND):
-            # If the operation was recorded, it carries the data, which must not be written again.
             if number + 1 in operations:
                 ino, upto, _, _ = _COMMIT.unpack(data)
-                committed[ino] = upto
-        return committed, unknown
+                found[ino] = upto
+        return found
 
 
 def _report_losses(

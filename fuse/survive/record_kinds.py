@@ -43,6 +43,7 @@ class RecordKind(IntEnum):
     MOUNT_DEVICE = 14  # as /proc/self/mountinfo shows it
     PROCESS_COUNT = 15  # how many processes have used the log
     SESSION_FILE_PATH = 18
+    TIMELINE = 81  # of the volume when the changes were made
     ROOT = 19  # the mount's root inode and the ID of its volume
     DURABLE_CLOSE = 80  # the mount has had a durable `close` from the start, for lack of a barrier
     # lock_log

@@ -28,6 +28,7 @@ import trio
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
+from dfs.client.session.state import timeline_of
 from dfs.errors import FsError
 from dfs.fuse.cache.coherence import RecoveryHooks
 from dfs.fuse.handlers.opening import EXEC
@@ -71,6 +72,11 @@ def _exit_for_restart() -> NoReturn:
     os._exit(UNAVAILABLE)
 
 
+def logged_volume(handoff: HandoffLog) -> bytes:
+    """Return the ID of the mount's volume, or b"" if no process has recorded it."""
+    return (handoff.first(RecordKind.ROOT) or b"")[_WORD.size :]
+
+
 class MountRecovery:
     """Connects one mount process to its supervisor and to the handoff log."""
 
@@ -79,8 +85,13 @@ class MountRecovery:
     _crashes: LoggedCrashes  # likewise
 
     def __init__(
-        self, handoff: SupervisorHandoff, restart: Callable[[], None] = _exit_for_restart
+        self,
+        handoff: SupervisorHandoff,
+        restart: Callable[[], None] = _exit_for_restart,
+        keep_copies: Callable[[HandoffLog], None] = lambda _log: None,
     ) -> None:
+        """`keep_copies` gets the log while it has the changes that cannot be recovered."""
+        self._keep_copies = keep_copies
         self._restart = restart
         self._supervisor = handoff
         self.device = handoff.device  # -1 unless an earlier process has mounted
@@ -138,7 +149,7 @@ class MountRecovery:
             root = await find()
             self.log.put(RecordKind.ROOT, 0, _WORD.pack(root), fs.session.volume)
             return root
-        if record[_WORD.size :] != fs.session.volume:
+        if logged_volume(self.log) != fs.session.volume:
             self._socket.send(END)
             raise FsError(
                 "the volume was deleted, and a different volume now has its name: mount again"
@@ -193,7 +204,12 @@ class MountRecovery:
             await self.page_versions.restore(fs, cache.mapped, mappable, sessions.last_commit)
         on_resolved = partial(self._changes_resolved, fs, operations)
         await self._changes.restore(
-            fs, sessions.last_commit, on_resolved, self._crashes.note_loss, was_closed=was_closed
+            fs,
+            sessions.last_commit,
+            on_resolved,
+            self._crashes.note_loss,
+            was_closed=was_closed,
+            keep_copies=partial(self._keep_copies, self.log),
         )
         if lost_exclusivity and self._crashes.has_loss:
             self._end_exclusive_mount()
@@ -269,8 +285,13 @@ class MountRecovery:
                     operations.programs.adopt_runner(handle.number, handle.ino)
         self.requests.resolve(last_commit, complete=complete, redone=self._changes.redone)
         self._sessions.take_ownership()
+        self._note_timeline(fs)
+        fs.session.on_opened(partial(self._note_timeline, fs))
         if fs.session.exclusive:  # Its next session continues the replay, and numbers commits anew.
             fs.session.on_opened(self._sessions.take_ownership)
+
+    def _note_timeline(self, fs: FileSystem) -> None:
+        self.log.put(RecordKind.TIMELINE, 0, b"%d" % timeline_of(fs.session.params))
 
     def serving(self) -> None:
         """Notify the supervisor that this process answers requests from now on."""

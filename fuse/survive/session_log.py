@@ -65,6 +65,11 @@ class LoggedSessions(SessionRecovery):
         self.redone = self.recovered = not self._owner
         self.last_commit: LastCommit = ()  # of the session that made the changes in the log
 
+    @property
+    def owner(self) -> tuple[bytes, SessionId]:
+        """The nonce and the ID of the session that has made the changes in the log."""
+        return self._owner, self.predecessor_ids.get(self._owner, NO_SESSION)
+
     def session_name(self, what: str, now: int) -> str:
         """The name that the first process chose. It has the supervisor's process ID."""
         if recorded := self._handoff.first(RecordKind.SESSION_NAME):

@@ -12,7 +12,8 @@ same status.
 
 Programs must not hang forever, so it ends the mount if processes keep failing for
 `RESTART_TIMEOUT`, or if none serves for `START_TIMEOUT`.  The time of an outage does not count,
-even for a soft mount, because the handoff log has accepted changes.
+even for a soft mount, because the handoff log has accepted changes.  If the mount ends all the
+same, they are saved on the local disk (`dfs.fuse.closing.salvage`).
 
 SIGTERM and SIGINT are forwarded to the mount process.  If that has been killed, its successor first
 commits the inherited changes, even if the mount is already gone.  SIGUSR1 starts a process of the
@@ -204,6 +205,8 @@ class MountSupervisor:
                 " starting a new one"
             )
         self._spare.close()
+        is_abandoned = self._device >= 0 and (status < 0 or self._uptime() < 0)
+        saved = self._save_changes() if is_abandoned else ""
         still_mounted = status != 0 and self._unmount()  # with status 0, it has unmounted
         if status < 0:
             status = 0 if self._stop_requested and self._device < 0 else 1
@@ -212,9 +215,23 @@ class MountSupervisor:
             if self._short_runs >= CRASH_LOOP and self._timed_out(RESTART_TIMEOUT):
                 cause = f"{self._short_runs} mount processes in a row crashed within {STABLE:g} s"
             report(f"error: {cause}, so the mount has ended")
+        if saved:
+            self._outcome.set(f"the mount process has died, and {saved}")
+            report(f"error: the mount process has died, and {saved}")
         if status == 0:
             self._outcome.set("")
         return status
+
+    def _save_changes(self) -> str:
+        """Have the installed release save the changes in the log; returns its message, if any."""
+        if not os.fstat(self._handoff_log).st_size:
+            return ""
+        program = [sys.executable, "-P", "-m", "dfs.fuse.closing.salvage", str(self._handoff_log)]
+        program += self._command[self._command.index("dfs.fuse") + 1 :]
+        try:
+            return subprocess.check_output(program, pass_fds=[self._handoff_log], text=True)  # noqa: S603 - our own module
+        except (OSError, subprocess.CalledProcessError) as e:
+            return f"its unsynced changes are lost, because they cannot be saved: {e}"
 
     def _refuse(self, error: ConfigError) -> None:
         """Report, as a mount process would, why none is started."""

@@ -144,6 +144,27 @@ def test_a_power_cut_after_a_copy_and_sync_loses_nothing(guest, server):
     guest.run(f"{copies}; diff -r summer $copy; done")
 
 
+def test_a_shutdown_in_an_outage_ends_and_the_files_arrive_after_the_boot(guest, server):
+    """Neither volume is mounted again, so only the unit `dfs-saved-changes` can apply them."""
+    guest.run(
+        "dfs volume create unit; systemctl start dfs-mount@unit\n"
+        "dfs volume create hand; mkdir /mnt/dfs/hand; dfs mount hand /mnt/dfs/hand"
+    )
+    each = "for volume in unit hand; do cd /mnt/dfs/$volume"
+    guest.run(
+        f"{each}; for n in $(seq 40); do echo $n >earlier; sleep 0.03; done; done; sync\n"
+        "systemctl stop dfs-metadata@node1\n"
+        f"{each}; echo accepted >late; mv earlier renamed; done"
+    )
+    guest.reboot()
+    assert "are saved in" in guest.run("journalctl -q --boot=-1 --unit dfs-mount@unit")
+    guest.wait_for("dfs saved-changes list | grep 'no saved changes'", seconds=300)
+    server.check_units()
+    for volume in "unit", "hand":
+        assert guest.run(f"dfs ls {volume}:/").split() == ["late", "renamed"]
+        assert guest.run(f"dfs cat {volume}:/late").strip() == "accepted"
+
+
 @pytest.mark.usefixtures("disk", "fstab", "gateway", "dashboard")
 def test_a_reboot_loses_no_unsynced_write(guest, server):
     """Since the power cut, the fstab mounts are systemd's.  The upgrade tests those of `mount -a`."""

@@ -12,6 +12,7 @@ from subprocess import PIPE
 import pytest
 
 from dfs.mounts.mount_users import pids
+from dfs.mounts.serving import servers_of
 from dfs.system.command_line import command_line
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.support.clusters.localcluster import wait_gone
@@ -29,6 +30,8 @@ import sys
 if "fuse" in sys.orig_argv or "dfs.fuse" in sys.orig_argv:
     from dfs.client.hard import outage_watch
     from dfs.fuse.barrier import waiting
+    from dfs.fuse.survive import supervisor
+    supervisor.START_TIMEOUT = 3.0
     outage_watch.DEADLINE = outage_watch.LAST_WRITES_TIMEOUT = waiting.TIMEOUT = 1.0
 """
 OPEN = b"open file " * 50_000
@@ -135,4 +138,21 @@ def test_a_plain_unmount_returns_once_the_changes_are_saved_and_the_next_mount_h
     cluster.dfs("mount", *options, "v", where)
     assert (where / "open").read_bytes() == OPEN
     assert saved_changes(cluster) == []
+    require_files(cluster)
+
+
+def test_the_changes_of_a_process_that_dies_in_an_outage_outlast_its_supervisor(
+    cluster, tmp_path, hurried
+):
+    cluster.dfs("volume", "create", "v")
+    where = tmp_path / "m"
+    with writing_in_an_outage(cluster, where, hurried):
+        supervisor = int((cluster.dir / "run" / "mount-v.pid").read_text())
+        (server,) = servers_of(supervisor)
+        os.kill(server, signal.SIGKILL)
+        wait_gone(server)
+        assert "are saved in" in cluster.refused("umount", "--force", where)
+    assert not mounts_at(where)
+    cluster.up()
+    cluster.dfs("saved-changes", "apply", "--wait")
     require_files(cluster)

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import socket
 import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.filesystem import FileSystem
 from dfs.client.registry import open_registry
 from dfs.client.reintegration import reintegrator
 from dfs.client.reintegration.journal_search import RecentCommits
@@ -18,17 +20,23 @@ from dfs.client.rollback import roll_back
 from dfs.client.saved.applying import TargetVolume, apply_changes
 from dfs.client.saved.changes import take_changes
 from dfs.client.session.naming import make_session_name
+from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.requests.checkpoints import force_checkpoint
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import create_snapshot
 from dfs.errors import DfsError, FsError, InUse, InvalidArgument
+from dfs.fuse.survive.log_export import export_changes
+from dfs.fuse.survive.recovery import MountRecovery
+from dfs.fuse.survive.spares import SupervisorHandoff
 from dfs.mounts.saved.change_file import SavedHeader
 from dfs.mounts.saved.directory import SavedChanges, find_saved
+from dfs.system import linux
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.hard_scene import LOCK, cluster_with_volume, mount, put
 from tests.sim.lease_stories import require_consistent
 from tests.support.plugins.pinned import expect_case, expect_violation
 from tests.unit.client.support import read_file
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 LARGE = bytes(range(256)) * 2400  # needs a chunk
@@ -44,6 +52,38 @@ def save(fs, directory):
         fs.reintegrator.hand_over("the mount ends")
     assert not fs.files.errors.report.count
     return saved
+
+
+def salvage(fs, recovery, directory):
+    """Let the process of a mount die, and save its handoff log as its supervisor does."""
+    exported = export_changes(recovery.log, 10**18, exclusive=fs.session.exclusive)
+    fs.reintegrator.strand("the process has died")
+    fs.reintegrator.hand_over("the process has died")
+    if exported is None:
+        return None
+    volume, changes = exported
+    header = SavedHeader(b"", b"", "v", volume, b"/mnt", encrypted=False)
+    with SavedChanges.creating(directory, header, changes, None) as saved:
+        return saved
+
+
+@contextlib.asynccontextmanager
+async def surviving_mount(world, **options):
+    """Yield a file system that keeps a handoff log, and its `MountRecovery`."""
+    log = linux.memfd_create("handoff")
+    recovery = MountRecovery(SupervisorHandoff(log, socket.socket().detach(), -1, -1, 0))
+    succession = recovery.succession(SessionRecovery())
+    options |= {"succession": succession, "make": recovery.wrap_factory(FileSystem)}
+    name = succession.session_name("mount /a", world.clock.time_ns())
+
+    async def find_root():
+        return ROOT_INO
+
+    with recovery._socket, open(log, "rb"):  # noqa: ASYNC230 - it is in memory
+        async with named_mount(world, name=name, **options) as fs:
+            await recovery.root(fs, find_root)
+            await recovery.restore(fs, handlers(fs, RecordingInvalidator()))
+            yield fs, recovery
 
 
 async def apply(world, saved):
@@ -73,8 +113,8 @@ async def final_state(world):
     return files, [(path.split(b"/", 2)[2], files.pop(path)) for path in copies]
 
 
-def named_mount(world, client="a", **options):
-    name = make_session_name(f"mount /{client}", world.clock.time_ns(), pid=7)
+def named_mount(world, client="a", name="", **options):
+    name = name or make_session_name(f"mount /{client}", world.clock.time_ns(), pid=7)
     return world.filesystem(
         world.connect(client),
         "v",
@@ -165,14 +205,14 @@ class Trace:
     violations: list = field(default_factory=list)
 
 
-async def work_until_the_end(world, random, directory, trace, **options):
+async def work_until_the_end(world, random, directory, trace, *, dies, **options):
     program = Program(random)
 
     async def run():
         with contextlib.suppress(FsError):  # The end of the mount fails its call.
             await program.run(fs)
 
-    async with named_mount(world, **options) as fs, trio.open_nursery() as nursery:
+    async with surviving_mount(world, **options) as (fs, recovery), trio.open_nursery() as nursery:
         nursery.start_soon(run)
         await trio.sleep(random.uniform(0.5, 2))
         begin_outage(world, random.choice(OUTAGES), "a")
@@ -183,7 +223,8 @@ async def work_until_the_end(world, random, directory, trace, **options):
             for attempt in filter(None, map(fs.files.commits.unanswered, dirty))
         )
         states = program.files, program.coming
-        saved = save(fs, directory)
+        saved = salvage(fs, recovery, directory) if dies else save(fs, directory)
+        assert export_changes(recovery.log, 0, exclusive=False) is None
         nursery.cancel_scope.cancel()
     await end_outage(world)
     return saved, states
@@ -214,13 +255,15 @@ async def apply_under_faults(world, random, saved, trace):
     trace.violations.append("the changes are still saved")
 
 
-async def story(seed, directory):
+async def story(seed, directory, dies):
     random = Random(seed)
     trace = Trace()
     options = random.choice(({}, {}, {"mode": "rwx"}, {"delegate": False}))
     rival = random.choice((None, None, b"theirs", b"table"))
     async with cluster_with_volume(seed) as world:
-        saved, states = await work_until_the_end(world, random, directory, trace, **options)
+        saved, states = await work_until_the_end(
+            world, random, directory, trace, dies=dies, **options
+        )
         await trio.sleep(random.choice((0, 20)) if rival is None else 40)
         if rival:
             async with mount(world, "b") as fs:
@@ -242,21 +285,29 @@ async def story(seed, directory):
         trace.violations.append("a file is neither in its place nor in /lost+found")
     if not any(each.get(b"log", b"").startswith(files.get(b"log", b"")) for each in expected):
         trace.violations.append("an append is repeated or missing")
-    has_cause = trace.was_killed or trace.was_repeated or rival == b"table" or (rival and options)
+    has_cause = (
+        trace.was_killed or trace.was_repeated or rival == b"table" or (rival and (options or dies))
+    )
     if trace.conflict and not has_cause:
         trace.violations.append(f"a conflict without a cause: {trace.conflict}")
     return trace
 
 
-def simulate(seed):
+def simulate(seed, *, dies=False):
     with tempfile.TemporaryDirectory() as directory:
-        return run_seeded(functools.partial(story, seed, Path(directory)), seed=seed)
+        return run_seeded(functools.partial(story, seed, Path(directory), dies), seed=seed)
 
 
 @pytest.mark.full
 @pytest.mark.sweep(range(30))
 def test_saved_changes_take_effect_once_or_are_copied(seed):
     assert simulate(seed).violations == []
+
+
+@pytest.mark.full
+@pytest.mark.sweep(range(30))
+def test_the_handoff_log_of_a_dead_process_takes_effect_once_or_is_copied(seed):
+    assert simulate(seed, dies=True).violations == []
 
 
 @pytest.mark.full

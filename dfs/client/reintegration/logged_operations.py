@@ -98,14 +98,15 @@ def _as_error(conflict: merge.ReplayConflict) -> FsError:
 async def _rebuild_all(session: Session, scratch: View, logged: Logged) -> list[StrandedOperation]:
     operations = []
     for number, (_, ranges, changes) in enumerate(logged):
-        txn = await read_view(session, scratch, partial(_rebuild, ranges, changes))
+        txn = await read_view(session, scratch, partial(rebuild, ranges, changes))
         scratch.commit_local(txn.changes, txn.ranges, 1)
         size = sum(PER_ITEM + len(value or b"") for _, value in changes)
         operations.append(StrandedOperation(number, txn, size, time=0.0))
     return operations
 
 
-def _rebuild(ranges: Ranges, changes: Sequence[Change], txn: LocalTxn) -> LocalTxn:
+def rebuild(ranges: Ranges, changes: Sequence[Change], txn: LocalTxn) -> LocalTxn:
+    """Make `txn` a logged operation, with the values that its view has before it."""
     for key, _ in changes:
         txn.get(key)  # The transaction remembers the value.
     txn.ranges.extend(ranges)

@@ -368,10 +368,15 @@ def _apply_inode(txn: Txn, change: InodeChange) -> None:
 def _punch(txn: Txn, ino: int, first_key: bytes, end_key: bytes) -> None:
     start = items.suffix_u64(first_key) if len(first_key) > items.GROUP_SIZE else 0
     if len(end_key) == items.GROUP_SIZE:
-        txn.extend(extents.plan_truncate(ino, _extents_near(txn, ino, start, start), start))
+        cut_extents(txn, ino, start)
     else:
         end = items.suffix_u64(end_key)
         txn.extend(extents.plan_punch(ino, _extents_near(txn, ino, start, end), start, end))
+
+
+def cut_extents(txn: Txn, ino: int, size: int) -> None:
+    """Remove a file's data from this offset on, and leave its inode alone."""
+    txn.extend(extents.plan_truncate(ino, _extents_near(txn, ino, size, size), size))
 
 
 def _extents_near(txn: Txn, ino: int, start: int, end: int) -> list[extents.Extent]:

@@ -11,8 +11,9 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.filesystem import FileSystem
 from dfs.client.reintegration.crash import AfterConflict
 from dfs.client.saved.changes import UnsyncedChanges, put_changes, take_changes
+from dfs.client.saved.rebasing import rebase
 from dfs.client.session.recovery import SessionRecovery
-from dfs.client.session.session import Session
+from dfs.client.session.session import Session, open_session
 from dfs.client.session.state import timeline_of
 from dfs.errors import DfsError, FsError, InvalidArgument
 from dfs.volume.block import fs_type_of
@@ -69,11 +70,18 @@ async def apply_changes(target: TargetVolume, store: ChangeStore) -> str:
 
 
 async def _attempt(target: TargetVolume, store: ChangeStore, changes: UnsyncedChanges) -> str:
-    if fs_type_of(target.reader.params) and not changes.exclusive:
-        store.replace(changes)
+    saved = changes
+    if changes.from_log:
+        opening = open_session(target.reader.cluster, target.reader.volume, mode="ro")
+        async with opening as reader:
+            changes = await rebase(reader, changes)
+    if fs_type_of(target.reader.params) and (
+        changes.stranded.has_conflict or not changes.exclusive
+    ):
+        store.replace(saved)
         raise InvalidArgument(
-            "they belong to a block volume that another mount has taken over, and would damage its"
-            " file system"
+            "they belong to a block volume that another mount may have changed since, and could"
+            " damage its file system"
         )
     async with _file_system_with(target, changes) as (fs, nursery):
         try:

@@ -19,7 +19,7 @@ from dfs.volume.view import View
 
 
 class SavedWrite(NamedTuple):
-    """Buffered bytes of a file. The writes of one file do not overlap."""
+    """Buffered bytes of a file. They overlap no others, unless they are `from_log`."""
 
     offset: int
     data: Buffer
@@ -58,6 +58,9 @@ class UnsyncedChanges(NamedTuple):
     files: list[SavedFile]
     # The changed inodes and the directories above them, with their places as far as they are known.
     inodes: dict[int, Link | None]
+    # They come from a handoff log, and have no view yet; see `dfs.client.saved.rebasing`. Each
+    # operation has the number of the first commit that contains it, and the writes can overlap.
+    from_log: bool = False
 
     @property
     def size(self) -> int:

@@ -52,6 +52,7 @@ def encode(changes: UnsyncedChanges) -> Iterator[Sequence[object]]:
             "admitted_at": changes.admitted_at,
             "exclusive": changes.exclusive,
             "timeline": changes.timeline,
+            "from_log": changes.from_log,
             "sid": stranded.sid,
             "nonce": stranded.nonce,
             "last_sent": stranded.last_sent,
@@ -153,6 +154,7 @@ def decode(records: Iterable[Sequence[Any]]) -> UnsyncedChanges:
         stranded=stranded,
         files=[],
         inodes={},
+        from_log=session["from_log"],
     )
     for record in remaining:
         match record:
