@@ -74,7 +74,7 @@ class StopCoordinator:
         return bool(self._mounts) or StopFlag.CLIENT_RUNS in self._flags
 
     async def _end_clients(self, scope: trio.CancelScope) -> None:
-        # A mount that ends during an outage discards its writes, so the cluster must answer first.
+        # A mount that ends during an outage cannot commit, so the cluster must answer first.
         if await self._flush_until(lambda: True) and self._in_use():
             self._flags.add(StopFlag.END_CLIENTS)
             await self._flush_until(lambda: not self._in_use())

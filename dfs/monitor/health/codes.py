@@ -37,8 +37,8 @@ _TYPES = (
         "Too few nodes answer, so operations fail",
         "The cluster map or the journal of a volume has no majority, or too few chunkservers work"
         " for a write, even with stand-ins. A daemon whose disk has failed does not count."
-        " Operations wait, and then fail with EIO. If the registry of volumes is affected, the"
-        " checks of volumes and backups cannot be updated.",
+        " Mounts wait, and other operations fail after their timeout. If the registry of volumes is"
+        " affected, the checks of volumes and backups cannot be updated.",
         "Start the nodes, repair the network, or replace the failed disks.",
         "disaster-recovery.md",
     ),

@@ -65,6 +65,9 @@ DEFAULTS = {
     "local-users": "root, the daemon's user and the owner of its data",
     "hard": "`true`",
     "survive": "`true`",
+    "relatime": "`true`",
+    "syncfs": "`true`",
+    "hide-snapshots": "`true` without `snapshots`",
     "require-encryption": "`true` if `[volume.NAME]` has a key option, otherwise `false`",
     "gid": "each file's own group",
 }
