@@ -95,7 +95,7 @@ class FileSystem:
     - `copy_writes`: `write` and `append` copy mutable buffers. A caller that turns this off must
       pass flat byte buffers and never change them afterwards.
     - `coherent_writes`: other clients see a write as soon as it has returned, unless the session
-      is exclusive; see `dfs.client.data.writing.write_rights`.
+      is exclusive; see `dfs.client.data.writing.write_rights`. No such write is discarded.
     - `durable_close`: `flush` of a writable handle also waits until the changes are durable.
     - `after_conflict`: what still works once changes or locks were lost to another client.
     - `capacity`: returns the cluster's (total, free) bytes for `statfs`.
@@ -153,6 +153,7 @@ class FileSystem:
         if coherent_writes and not (self.read_only or session.exclusive):
             self._writeback.rights.require()
         self._commits = self.files.commits
+        self._commits.keeps_writes = coherent_writes
         self._errors = self.files.errors
         self._removals = PendingRemovals(session, self.files.table)
         self._names = CurrentNames(session, self.namespace)
@@ -1018,7 +1019,7 @@ class FileSystem:
             self.files.reader.read_ahead.end(h.pattern)
         if h.file.append_rest is not None:
             h.end_append()
-        if h.file.failures.fate is WriteFate.FAILED:
+        if h.file.failures.fate is WriteFate.FAILED and not self._commits.keeps_writes:
             self._drop_failed_writes(h)
         self._errors.closed(h.ino)
         await (self.locks.close(h) if h.locks else self.files.close(h.file))

@@ -233,6 +233,24 @@ def test_umount_saves_data_that_found_no_space(small, mounted):
 
 
 @pytest.mark.full
+def test_data_that_found_no_space_is_saved_after_another_mount_has_overwritten_it(
+    small, mounted, tmp_path
+):
+    name, where = mounted
+    other = small.cluster.mount(name, tmp_path / "other")
+    try:
+        accepted = write_before_disks_fill(small, where / "file", FLOOR // 4)
+        assert write_synced(other / "file", b"newer") == 0
+        small.remove_ballast()
+        wait_until(lambda: errno_of(os.listdir, where) == errno.EIO, 60, "the mount is fenced")
+        assert content(other / "file") == b"newer"
+        assert [content(copy) for copy in other.glob("lost+found/*/file")] == [accepted]
+        assert "saved as /lost+found/" in small.cluster.refused("umount", where)
+    finally:
+        small.cluster.umount(other)
+
+
+@pytest.mark.full
 def test_disks_full_of_history_accept_writes_again_automatically(small, mounted):
     """Overwritten and deleted data that is kept as history expires before a write is refused."""
     name, where = mounted

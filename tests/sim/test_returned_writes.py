@@ -184,7 +184,7 @@ async def test_a_holder_that_cannot_commit_blocks_nobody_and_overwrites_nothing(
         await holder.fs.write(handle, 0, b"o" * 200_000)
         with full_disks(holder):
             await other.fs.write(other.handles["top"], 0, b"new")
-        with pytest.raises(FsError, match="another client has changed the file"):
+        with pytest.raises(FsError, match="another client may have changed"):
             await holder.fs.fsync(handle)
         assert await read_file(other.fs, other.inos["top"]) == b"new"
 
@@ -233,7 +233,7 @@ async def test_writes_that_found_no_room_at_a_recall_survive_changes_of_other_ra
             content = await read_file(other.fs, other.inos["top"])
             assert content.replace(b"\0", b"") == b"o" * 200_000 + b"newend"
         else:
-            with pytest.raises(FsError, match="another client has changed the file"):
+            with pytest.raises(FsError, match="another client may have changed"):
                 await holder.fs.fsync(handle)
 
 

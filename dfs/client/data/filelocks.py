@@ -4,8 +4,8 @@ A lock may protect any file. An unlock therefore first commits the writes to all
 client, so that the next owner sees them. Writes that cannot be committed must not overwrite the
 next owner's data later:
 
-- They stay buffered, and the unlock fails with their error. Unless they are appends, they stay
-  only until another client changes their file.
+- They stay buffered, and the unlock fails with their error. Unless they are appends, they are
+  committed only if no other client has changed their file; see `WriteFate.GUARDED`.
 - A client other than a mount discards those to the locked file, and the unlock reports that loss.
   Its program gets an exception, whereas the programs of a mount rarely check an unlock.
 - A lock that ends with its handle can report no error. It therefore outlasts an outage. After
@@ -248,8 +248,7 @@ class FileLocks:
         buffer = locked.buffer
         failures = await self._files.writeback.commit_each(self._files_to_commit(handle))
         handle.require_valid()
-        is_mount = self._files.writeback.rights.are_required
-        own_error = None if is_mount else failures.pop(locked, None)
+        own_error = None if self._files.commits.keeps_writes else failures.pop(locked, None)
         for file in failures:
             if not file.only_appends:
                 self._files.dirty.guard(file)

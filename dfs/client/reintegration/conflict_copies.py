@@ -141,6 +141,8 @@ class ConflictCopies:
             raise error
 
     async def _save(self, session: Session, ino: int, buffer: WriteBuffer | None) -> None:
+        if buffer:  # While the writes find no space, a copy without them would look finished.
+            await self._commits.store(buffer)
         plan = await self._plan(session, ino)
         whole = True
         created = False

@@ -28,7 +28,7 @@ from dfs.client.session.commit.write_lease import inodes_of
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import Session
 from dfs.client.session.state import timeline_of
-from dfs.errors import DfsError, FsError, InvalidArgument, NotFound
+from dfs.errors import DfsError, FsError, InvalidArgument, NoQuorum, NotFound
 from dfs.volume import items
 from dfs.volume.grants.evictions import rules_out_writers, self_eviction
 from dfs.volume.localtxn import LocalTxn
@@ -165,6 +165,7 @@ class Reintegration:
             files.append(OpenFile(ino))
             files[-1].buffer = buffer
         has_conflict = self._stranded.has_conflict or bool(self._conflict)
+        has_conflict = has_conflict or any(file.failures.conflict for file in files)
         return Unapplied(self._replay.remainder()._replace(has_conflict=has_conflict), files)
 
     def hand_over(self, why: str) -> None:
@@ -208,14 +209,21 @@ class Reintegration:
             if self._conflict:
                 await self._save_and_crash(session)
         except DfsError as e:
-            if self._lost.hard and e.errno == errno.ENOSPC and not self._conflict:
-                raise  # A hard mount waits for space as it waits for servers.
+            if self._waits_out(e):
+                raise
             self._failures += session.in_touch
             refused = isinstance(e.__cause__, InvalidArgument) and e.errno != errno.ENOSPC
             if not refused and self._failures < MAX_FAILURES:
                 raise
             self._stop_programs(session, f"its changes could not be applied: {e}")
             self._crash_without_saving()
+
+    def _waits_out(self, error: DfsError) -> bool:
+        """Whether to try again without a limit, because the cluster lacks space or servers."""
+        if self._files.commits.keeps_writes:
+            lacks_servers = isinstance(error, NoQuorum) or isinstance(error.__cause__, NoQuorum)
+            return lacks_servers or error.errno == errno.ENOSPC
+        return self._lost.hard and error.errno == errno.ENOSPC and not self._conflict
 
     # ------------------------------------------------------------------ applying everything
 
@@ -277,10 +285,13 @@ class Reintegration:
         foreign = {int.from_bytes(key[:8]) for key in keys}
         for ino in sorted(self._errors.uncommitted()):
             file = self._files.dirty.files.get(ino)
+            if file is not None and file.failures.conflict:
+                raise ReplayConflict(file.failures.conflict, ino)
             if file is None or file.orphan:
                 continue  # No other client sees its writes.
-            # After a failure, the commit checks for itself, but saves no copy. A write whose veto
-            # has failed needs that copy, and so does one that a mount has accepted.
+            # After a failure, the commit checks for itself, against an older version than this
+            # view may have. A write that has had its right until now, or whose veto has failed,
+            # rests on this view, and needs a copy even if its file is gone.
             needs_copy = self._stranded.was_due or file.cover is BufferCover.RIGHT
             if file.failures.fate is not WriteFate.COMMIT and not needs_copy:
                 continue
@@ -317,11 +328,15 @@ class Reintegration:
         if not self._conflict:
             self._conflict = f"this client had lost its session, and {why}"
             self._buffers = self._crashes.stop_programs()
+            if self._buffers and self._files.commits.keeps_writes:
+                self._lost.note_conflict()
         self._sessions.keeps_locks = False
         session.locks.forfeit(FsError(self._conflict, errno.EIO))
 
     async def _save_and_crash(self, session: Session) -> None:
         await session.refresh()
+        # The buffered writes may be in chunks that are collected by now, and must be put again.
+        self._lost.note_gc_cycle(session.params.get("round", 0))
         lost, to_save = await self._sort_unapplied(session)
         await self._copies.save(session, sorted(to_save), self._buffers)
         current_paths = InodePaths()

@@ -128,6 +128,7 @@ async def _file_system_with(
         coherent_writes=True,
         after_conflict=AfterConflict.FENCE,
     )
+    fs.files.commits.keeps_writes = False  # The store keeps them; see `_Overtaken`.
     if chunks.encrypts:
         fs.files.commits.disable_inline()
     if fs_type_of(target.reader.params):

@@ -243,6 +243,19 @@ class Session(OldSessionNames):
         """See `SessionState.lose_before_next_change`."""
         self._state.lose_before_next_change(why)
 
+    def note_conflict(self) -> None:
+        """See `SessionState.note_conflict`."""
+        self._state.note_conflict()
+
+    def note_gc_cycle(self, number: int) -> None:
+        """See `SessionState.note_gc_cycle`. A lost session does not learn it from the journal."""
+        self._state.note_gc_cycle(number)
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether the writes that an earlier process has left may not all be buffered again."""
+        return not self._state.recovery.recovered
+
     @property
     def awaits_reintegration(self) -> bool:
         """Whether the session is lost or about to be, so that a reintegration will follow."""

@@ -227,6 +227,11 @@ class SessionState:
         if self.phase is SessionPhase.OPEN:
             self.due_loss = why
 
+    def note_conflict(self) -> None:
+        """Make syncs wait for the reintegration, which has taken writes out of their files."""
+        if self.stranded is not None:
+            self.stranded = self.stranded._replace(has_conflict=True)
+
     @property
     def _may_resume_exclusive(self) -> bool:
         """Whether the leader would refuse the next session after another writer, and only then.
@@ -261,8 +266,9 @@ class SessionState:
 
     @property
     def has_stranded_operations(self) -> bool:
-        """Whether changes under a lost write lease wait for their reintegration."""
-        return self.stranded is not None and self.stranded.had_write_lease
+        """Whether changes under a lost write lease, or in a conflict, wait for a reintegration."""
+        stranded = self.stranded
+        return stranded is not None and (stranded.had_write_lease or stranded.has_conflict)
 
     async def reintegrate(self) -> ReintegrationResult | None:
         """Settle what is stranded, if anything. That precedes each open. Raises `DfsError`."""

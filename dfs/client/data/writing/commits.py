@@ -9,6 +9,10 @@ Appended data has a provisional offset in the buffer (`OpenFile.append_start`), 
 moves it to the real end of the file. Repeating a commit would append the data twice, or overwrite
 newer writes of other clients. After a lost reply, the client therefore first asks the leader for
 the outcome (`Session.outcome`).
+
+A mount discards no write that it has accepted. If such a write may never be committed, because it
+would land on newer data or might land twice, the mount gives up its session. The reintegration then
+treats the file as a conflict, and saves it in `/lost+found`.
 """
 
 import errno
@@ -45,7 +49,7 @@ from dfs.client.data.writing.space_patience import SpacePatience
 from dfs.client.data.writing.spill import InlineSpiller
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_errors import WriteErrors
-from dfs.client.data.writing.write_failures import UNKNOWN_VERSION, CommitInDoubt
+from dfs.client.data.writing.write_failures import UNKNOWN_VERSION, CommitInDoubt, WriteFate
 from dfs.client.data.writing.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
 from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode
 from dfs.client.session.commit.commit_trace import CommitTrace
@@ -133,6 +137,7 @@ class FileCommitter:
         self.count = 0  # of successful commits
         # A mount sets this. It makes the mount call `end_append` when the write(2) has returned.
         self.find_append_end: Callable[[OpenFile], None] | None = None
+        self.keeps_writes = False  # A mount sets this too: accepted writes are never discarded.
         self._inline = True
         self._in_flight: dict[OpenFile, CommitInDoubt] = {}
         self._session = session
@@ -318,6 +323,7 @@ class FileCommitter:
             return False
         except _Superseded as e:
             if file.buffer is buffer:
+                self._conflict_if_kept(file, "another client may have changed")
                 self._errors.discard_writes(file, str(e))
             return False
         except FsError as e:
@@ -334,6 +340,17 @@ class FileCommitter:
         self._finish(file, last, began, *done)
         self._dirty.recorder.data_committed(file.ino, position)
         return True
+
+    def _conflict_if_kept(self, file: OpenFile, why: str) -> None:
+        """Leave the writes to a reintegration and raise EIO, unless they may be discarded."""
+        if not self.keeps_writes or file.failures.fate is WriteFate.FAILED:
+            return
+        file.failures.conflict_found(why)
+        message = f"accepted writes cannot be committed, because {why} inode {file.ino:x}"
+        # The reintegration would miss the writes that are not replayed yet. A retry ends up here.
+        if not self._session.is_recovering:
+            self._session.lose(message)
+        raise FsError(message, errno.EIO)
 
     async def _wait_for_whole_append(self, file: OpenFile) -> None:
         """Wait for the rest of a split append, so that no other client can append in between."""
@@ -591,7 +608,7 @@ class FileCommitter:
         """Find out whether an earlier commit took effect, and finish it if so.
 
         If the outcome cannot be determined, plain writes stay buffered and are committed again. A
-        commit with appended data is not repeated, and is reported as lost.
+        commit with appended data is not repeated. It is a conflict, or is reported as lost.
         """
         buffer = file.buffer
         committed = await self._session.outcome(doubt.trace)
@@ -607,6 +624,8 @@ class FileCommitter:
                 file.failures.doubt_resolved()
             raise
         if file.buffer is buffer:
+            if committed is None:
+                self._conflict_if_kept(file, "it is unknown whether an append has reached")
             file.failures.doubt_resolved()
             self._remove_segments(file, doubt.segments)
             self._finish(file, doubt.segments, self._clock.monotonic(), size, fragmented=False)

@@ -18,10 +18,11 @@ class WriteFate(Enum):
 
     COMMIT = auto()  # They are committed, like any write that races with another client's.
     # A call has reported that their commit failed, or an unlock has gone ahead of them. They are
-    # committed only if no other client has changed the file since the first attempt.
+    # committed only if no other client has changed the file since the first attempt. Otherwise
+    # a mount has a conflict, and any other client discards them.
     GUARDED = auto()
-    # As GUARDED, and the failure of every one was reported. They end with the last writer. The
-    # writes of a mount never get here.
+    # As GUARDED, and the failure of every one was reported. They end with the last writer. In a
+    # mount, only a write whose own call has failed gets here, and it outlasts its writer.
     FAILED = auto()
 
 
@@ -54,6 +55,7 @@ class WriteFailures:
     |                     | GUARDED to FAILED (2)  |                                               |
     | `no_space_reported` |                        | sets `failure_known`, clears `error`          |
     | `written_again`     | FAILED to GUARDED      |                                               |
+    | `conflict_found`    |                        | sets `conflict`                               |
     | `reply_lost`        |                        | sets `in_doubt`                               |
     | `doubt_resolved`    |                        | clears `in_doubt`                             |
     | `writes_left`       | any to COMMIT          | clears all but `in_doubt` and `overdraft`     |
@@ -68,8 +70,8 @@ class WriteFailures:
     """
 
     __slots__ = (
-        "base_version", "error", "failure_known", "fate", "in_doubt", "overdraft", "presumed_bases",
-        "range_check",
+        "base_version", "conflict", "error", "failure_known", "fate", "in_doubt", "overdraft",
+        "presumed_bases", "range_check",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -78,6 +80,7 @@ class WriteFailures:
         self.presumed_bases: Sequence[Inode] = ()  # the candidates, if that version is unknown
         self.error: FsError | None = None  # of a background commit; it refuses the next write
         self.failure_known = False  # A call has failed because these writes were not committed.
+        self.conflict = ""  # why a reintegration must save the writes; the file's path completes it
         self.in_doubt: CommitInDoubt | None = None
         self.overdraft: FsError | None = None  # of cached pages that were stored without room
         self.range_check: Callable[[Txn], bool] | None = None  # See `narrow_guard`.
@@ -163,6 +166,10 @@ class WriteFailures:
         if self.fate is WriteFate.FAILED:
             self.fate = WriteFate.GUARDED
 
+    def conflict_found(self, why: str) -> None:
+        """Record that the writes can be neither committed nor discarded."""
+        self.conflict = why
+
     def reply_lost(self, attempt: CommitInDoubt) -> None:
         """Record a commit that must not be repeated until its outcome is known."""
         self.in_doubt = attempt
@@ -175,6 +182,7 @@ class WriteFailures:
         """Record that the writes of all earlier attempts were committed or truncated away."""
         self.error = None
         self.failure_known = False
+        self.conflict = ""
         self.fate = WriteFate.COMMIT
         self.base_version = None
         self.presumed_bases = ()

@@ -99,11 +99,11 @@ class WriteRights:
             if not self._commits.commit_nowait(file):
                 await self._flush(file)
         except FsError:
-            is_unchanged = file.buffer is buffer and file.written == written
-            if is_alone and is_unchanged and file.failures.in_doubt is None:
+            is_alone = is_alone and file.buffer is buffer and file.written == written
+            if is_alone and file.failures.in_doubt is None:
                 self._dirty.drop(file)
             elif file.buffer:
-                file.failures.sync_failed(may_give_up=False)
+                file.failures.sync_failed(may_give_up=is_alone)
                 self._dirty.guard(file)
             raise
         finally:
@@ -185,4 +185,4 @@ class WriteRights:
             try:
                 await self._session.read(remember)
             except FsError as e:
-                log.info("any change of inode %x will discard its buffered writes: %s", ino, e)
+                log.info("any change of inode %x will conflict with its writes: %s", ino, e)

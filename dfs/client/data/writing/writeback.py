@@ -421,9 +421,10 @@ class WriteBack:
         try:
             await self._throttle(file, 0, paced=False)
         except FsError as e:
-            if e.errno not in NO_ROOM:
+            # An error would end a replay before the file's remaining writes.
+            if e.errno not in NO_ROOM and not self._session.is_recovering:
                 raise
-            log.debug("cached data of inode %x waits for room: %s", file.ino, e)
+            log.debug("cached data of inode %x stays buffered: %s", file.ino, e)
 
     async def flush(self, file: OpenFile) -> None:
         """Commit the file's writes. Raises the error of this commit."""

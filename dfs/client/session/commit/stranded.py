@@ -40,7 +40,7 @@ class StrandedChanges(NamedTuple):
     locks: list[HeldLock]
     was_due: bool = False  # see `SessionState.lose_before_next_change`
     retained: Retained = MappingProxyType({})
-    # These two are set only in changes that an earlier process has saved (`dfs.client.saved`).
+    # A reintegration starts with these two only if another process has saved the changes.
     in_doubt: bool = False  # Unknown sessions may have committed any part of them.
     has_conflict: bool = False  # None of them may be applied.
 

@@ -119,7 +119,8 @@ class TransactionRunner:
                 raise FsError("volume is mounted read-only", errno.EROFS)
             if (oplocks := await self._make_way(txn, give_up)) is None:
                 continue
-            trace = sent
+            # The leader only confirms an error. In a trace, that would look like a commit.
+            trace = sent if error is None else None
             if trace is None and txn.effects:
                 trace = pending.recorder.trace_next_commit() or CommitTrace()
             submission = Submission(txn, oldest, kept=kept, trace=trace, oplocks=oplocks)

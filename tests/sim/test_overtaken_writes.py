@@ -1,0 +1,221 @@
+"""Accepted writes that a mount can never commit are a conflict, and end in `/lost+found`."""
+
+import contextlib
+import errno
+from math import inf
+from unittest import mock
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.writing.write_failures import WriteFate
+from dfs.client.data.writing.write_rights import LONG_WRITE
+from dfs.client.reintegration import reintegrator
+from dfs.client.reintegration.crash import AfterConflict
+from dfs.client.session.session import Session
+from dfs.errors import DiskFull, FsError, NoQuorum
+from dfs.testing.simulator.seeded import run_seeded
+from tests.sim.hard_scene import LOCK, cluster_with_volume, mount, put
+from tests.sim.test_saved_changes import apply, final_state, save
+from tests.unit.metadata.gc.gc_cluster import gc_cluster
+
+OURS = b"o" * 2 * LONG_WRITE
+OLD = b"." * 4 * LONG_WRITE
+FULL = DiskFull("the chunkservers are full")
+DOWN = NoQuorum("the chunkservers are down")
+SOFT = 30.0
+
+
+class Rivals:
+    """Two mounts that have the file `f` open."""
+
+    def __init__(self, world, fs, handle, rival, theirs):
+        self.world = world
+        self.fs = fs
+        self.handle = handle
+        self.rival = rival
+        self.theirs = theirs
+
+    def failing(self, error):
+        """Let the first mount store no chunk."""
+        return mock.patch.object(self.fs.files.uploads, "wait_durable", side_effect=error)
+
+    async def overtake(self):
+        """The rival overwrites the start of a write that has found no space."""
+        with self.failing(FULL):
+            await self.fs.write(self.handle, 0, OURS)
+            await self.rival.write(self.theirs, 0, b"new")
+
+    async def find_conflict(self):
+        with pytest.raises(FsError, match="another client may have changed") as caught:
+            await self.fs.fsync(self.handle)
+        assert caught.value.errno == errno.EIO
+
+
+@contextlib.asynccontextmanager
+async def rivals(world, deadline=inf):
+    options = {"coherent_writes": True, "after_conflict": AfterConflict.FENCE}
+    async with mount(world, "rival", **options) as rival:
+        await put(rival, b"f", OLD)
+        ino = (await rival.lookup(ROOT_INO, b"f")).ino
+        theirs = await rival.open(ino, writable=True)
+        is_finished = False
+        try:
+            async with mount(world, "holder", deadline=deadline, **options) as fs:
+                yield Rivals(world, fs, await fs.open(ino, writable=True), rival, theirs)
+                is_finished = True
+        except* FsError:  # A fenced file system fails to close.
+            if not is_finished:
+                raise
+
+
+def play(story, deadline=inf, seed=1):
+    """Return the file `f` and the copies after a story."""
+    result = []
+
+    async def run():
+        async with cluster_with_volume(seed) as world:
+            async with rivals(world, deadline) as scene:
+                await story(scene)
+            files, copies = await final_state(world)
+            result.extend((files[b"f"], copies))
+
+    run_seeded(run, seed=seed)
+    return tuple(result)
+
+
+def over(base, data, at=0):
+    return base[:at] + data + base[at + len(data) :]
+
+
+OVERTAKEN = over(OLD, b"new"), [(b"f", over(OLD, OURS))]
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_write_that_is_overtaken_on_full_disks_is_saved(is_closed, seed):
+    async def story(scene):
+        await scene.overtake()
+        if is_closed:
+            await scene.fs.release(scene.handle)
+        await trio.sleep(10)
+        assert "another client may have changed /f" in scene.fs.session.fence_reason
+
+    assert play(story, seed=seed) == OVERTAKEN
+
+
+@pytest.mark.parametrize("call", ["unlock", "fsync"])
+def test_a_write_is_saved_if_its_file_changes_elsewhere_after_a_failed_call(call):
+    async def story(scene):
+        fs, handle = scene.fs, scene.handle
+        await fs.lock(handle, LOCK)
+        with scene.failing(FULL if call == "unlock" else DOWN):
+            await fs.write(handle, 0, OURS)
+            with pytest.raises(FsError, match="the chunkservers are"):
+                await (fs.unlock(handle, LOCK) if call == "unlock" else fs.fsync(handle))
+            await scene.rival.write(scene.theirs, len(OURS), b"new")
+        await trio.sleep(10)
+        assert fs.session.fence_reason
+
+    theirs = over(OLD, b"new", len(OURS))
+    assert play(story, SOFT) == (theirs, [(b"f", over(theirs, OURS))])
+
+
+@pytest.mark.parametrize(("deadline", "error"), [(inf, FULL), (SOFT, FULL), (SOFT, DOWN)])
+def test_the_copies_wait_for_space_and_for_servers(deadline, error, monkeypatch):
+    monkeypatch.setattr(reintegrator, "MAX_FAILURES", 2)
+
+    async def story(scene):
+        await scene.overtake()
+        await scene.find_conflict()
+        with scene.failing(error):
+            await trio.sleep(15)
+            assert not scene.fs.session.has_ended
+        await trio.sleep(5)
+        assert scene.fs.session.fence_reason
+
+    assert play(story, deadline) == OVERTAKEN
+
+
+async def test_the_copies_outlast_the_garbage_collection_that_makes_room(monkeypatch):
+    monkeypatch.setattr(reintegrator, "MAX_FAILURES", 3)
+    async with gc_cluster() as gc:
+        async with rivals(gc.world) as scene:
+            await scene.overtake()
+            await scene.find_conflict()
+            with scene.failing(FULL):
+                await gc.round(4, urgent=True)
+            await trio.sleep(10)
+        files, copies = await final_state(gc.world)
+    assert (files[b"f"], copies) == OVERTAKEN
+
+
+@pytest.mark.parametrize("waited", [0, 5])
+def test_a_mount_that_ends_before_its_copies_fit_saves_the_writes(waited, tmp_path):
+    async def story(scene):
+        await scene.overtake()
+        await scene.find_conflict()
+        with scene.failing(FULL):
+            if waited:
+                await trio.sleep(waited)
+                with trio.move_on_after(5):
+                    await scene.fs.shut_down()
+                    pytest.fail("the last commit has succeeded without the writes")
+            saved = save(scene.fs, tmp_path)
+            assert await apply(scene.world, saved)
+
+    assert play(story) == OVERTAKEN
+
+
+def test_a_conflict_waits_until_the_writes_of_an_earlier_process_are_replayed():
+    async def story(scene):
+        with mock.patch.object(Session, "is_recovering", True):
+            await scene.overtake()
+            await trio.sleep(5)
+            assert not scene.fs.session.over
+        await trio.sleep(10)
+
+    assert play(story) == OVERTAKEN
+
+
+@contextlib.contextmanager
+def unknown_outcome(fs):
+    """The next commit gets no reply, and the leader cannot tell later whether it has arrived."""
+
+    async def transact(_op, *, sent, **_options):
+        sent.note_sending(b"an earlier session", 1, 0)
+        raise FsError("no reply", errno.EIO)
+
+    with (
+        mock.patch.object(fs.session, "transact", transact),
+        mock.patch.object(fs.session, "outcome", return_value=None),
+    ):
+        yield
+
+
+def test_an_accepted_append_with_an_unknown_outcome_is_saved():
+    async def story(scene):
+        with unknown_outcome(scene.fs):
+            await scene.fs.append(scene.handle, OURS)
+            for message in ("no reply", "unknown whether an append has reached"):
+                with pytest.raises(FsError, match=message):
+                    await scene.fs.fsync(scene.handle)
+        await trio.sleep(10)
+
+    assert play(story, SOFT) == (OLD, [(b"f", OLD + OURS)])
+
+
+def test_a_write_that_has_failed_itself_causes_no_conflict():
+    async def story(scene):
+        fs, handle = scene.fs, scene.handle
+        with unknown_outcome(fs), mock.patch.object(fs.session, "may_buffer", return_value=False):
+            with pytest.raises(FsError, match="no reply"):
+                await fs.write(handle, 0, b"refused" * 3000)
+            assert fs.handles.file(handle).file.failures.fate is WriteFate.FAILED
+            await scene.rival.write(scene.theirs, 0, b"new")
+        await trio.sleep(10)
+        assert not fs.files.dirty.files
+        assert not fs.session.has_ended
+
+    assert play(story, SOFT) == (over(OLD, b"new"), [])
