@@ -17,7 +17,7 @@ from dfs.client.session.session import Session
 from dfs.errors import DiskFull, FsError, NoQuorum
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.hard_scene import LOCK, cluster_with_volume, mount, put
-from tests.sim.test_saved_changes import apply, final_state, save
+from tests.sim.saved_steps import apply, final_state, save
 from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 OURS = b"o" * 2 * LONG_WRITE

@@ -17,12 +17,9 @@ from dfs.client.registry import open_registry
 from dfs.client.reintegration import reintegrator
 from dfs.client.reintegration.journal_search import RecentCommits
 from dfs.client.rollback import roll_back
-from dfs.client.saved.applying import TargetVolume, apply_changes
-from dfs.client.saved.changes import take_changes
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.requests.checkpoints import force_checkpoint
-from dfs.client.session.session import open_session
 from dfs.client.snapshots import create_snapshot
 from dfs.errors import DfsError, FsError, InUse, InvalidArgument
 from dfs.fuse.survive.log_export import export_changes
@@ -33,25 +30,12 @@ from dfs.mounts.saved.directory import SavedChanges, find_saved
 from dfs.system import linux
 from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.hard_scene import LOCK, cluster_with_volume, mount, put
-from tests.sim.lease_stories import require_consistent
+from tests.sim.saved_steps import apply, final_state, save
 from tests.support.plugins.pinned import expect_case, expect_violation
-from tests.unit.client.support import read_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 LARGE = bytes(range(256)) * 2400  # needs a chunk
-
-
-def save(fs, directory):
-    """End a mount as `ChangeSaver` does. Return its saved changes, or None if it has none."""
-    if (changes := take_changes(fs, "the mount ends")) is None:
-        fs.session.give_up("the mount ends")
-        return None
-    header = SavedHeader(b"", b"", "v", fs.session.volume, b"/mnt", encrypted=False)
-    with SavedChanges.creating(directory, header, changes, None) as saved:
-        fs.reintegrator.hand_over("the mount ends")
-    assert not fs.files.errors.report.count
-    return saved
 
 
 def salvage(fs, recovery, directory):
@@ -84,33 +68,6 @@ async def surviving_mount(world, **options):
             await recovery.root(fs, find_root)
             await recovery.restore(fs, handlers(fs, RecordingInvalidator()))
             yield fs, recovery
-
-
-async def apply(world, saved):
-    async with open_session(
-        world.connect("applier"), saved.header().volume_id, mode="ro"
-    ) as reader:
-        target = TargetVolume(reader, world.make_chunk_client)
-    return await apply_changes(target, saved)
-
-
-async def files_below(fs, directory=ROOT_INO, path=b""):
-    found = {}
-    for name, _, attr in await fs.list(directory):
-        if attr.is_dir:
-            found |= await files_below(fs, attr.ino, path + name + b"/")
-        elif not attr.is_symlink:
-            found[path + name] = await read_file(fs, attr.ino)
-    return found
-
-
-async def final_state(world):
-    """Return the files in their places, and the copies as (original path, content)."""
-    async with mount(world, "judge") as fs:
-        await require_consistent(fs)
-        files = await files_below(fs)
-    copies = [path for path in files if path.startswith(b"lost+found/")]
-    return files, [(path.split(b"/", 2)[2], files.pop(path)) for path in copies]
 
 
 def named_mount(world, client="a", name="", **options):
