@@ -14,6 +14,7 @@ from dfs.client.posix import acl
 from dfs.client.posix.namespace import Caller
 from dfs.client.reintegration import conflict_copies, reintegrator, replay
 from dfs.client.reintegration.crash import AfterConflict
+from dfs.client.session.commit import write_lease
 from dfs.client.session.commit.write_lease import WriteLease
 from dfs.client.session.session import Session
 from dfs.errors import FsError
@@ -172,8 +173,12 @@ async def test_a_lock_file_that_another_client_has_created_and_removed_is_a_conf
 
 
 @pytest.mark.parametrize("same_directory", [False, True])
-async def test_without_the_journal_any_change_of_the_directory_is_a_conflict(same_directory):
+async def test_without_the_journal_any_change_of_the_directory_is_a_conflict(
+    same_directory, monkeypatch
+):
     async with outage() as o:
+        # The holder must not send its batch, whose unknown outcome would be another conflict.
+        monkeypatch.setattr(write_lease, "LINGER", 60)
         await write_file(o.fs, o.top, b"job.lock", b"")
         async with o.takeover() as other:
             directory = o.top if same_directory else ROOT_INO
@@ -181,8 +186,21 @@ async def test_without_the_journal_any_change_of_the_directory_is_a_conflict(sam
             await other.unlink(directory, b"job.lock")
             await other.session.commit_pending()
             o.leader.checkpoint(VOLUME)
-        assert ("the same name in /top" in o.fs.crashes.message) == same_directory
+        assert ("may have used the same name in /top" in o.fs.crashes.message) == same_directory
         assert ("job.lock" in await o.files()) != same_directory
+
+
+async def test_without_the_journal_a_sent_creation_that_may_have_been_consumed_is_a_conflict():
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"job.lock", b"")
+        await trio.sleep(2 * write_lease.LINGER)
+        async with o.takeover() as other:
+            await write_file(other, o.top, b"job.lock", b"")
+            await other.unlink(o.top, b"job.lock")
+            await other.session.commit_pending()
+            o.leader.checkpoint(VOLUME)
+        assert "whether it has received the change of /top/job.lock" in o.fs.crashes.message
+        assert await o.files() == {"old": b"old"}
 
 
 @pytest.mark.parametrize(
