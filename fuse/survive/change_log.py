@@ -167,7 +167,7 @@ class LoggedChanges(ChangeRecorder):
         """
         if self._recording:
             self._drop_commit_record(ino)
-            if no:
+            if no and ino in self._written:  # Nothing would drop the record of a withdrawn write.
                 kind = _APPEND_COMMIT if appended else _DATA_COMMIT
                 self._committing[ino] = kind, self._put(kind, _COMMIT.pack(ino, upto, no, index))
 

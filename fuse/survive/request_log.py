@@ -184,6 +184,11 @@ class LoggedRequestBuffer(RequestBuffer):
         with contextlib.suppress(HandoffLogFull):  # the data does not fit either, which is logged
             self._note_commit(unique, progress, write_number)
 
+    def note_withdrawn(self) -> None:
+        """Record that the current request's append may be gone, if it was recorded as done."""
+        if self.current in self._sent:
+            self.note_append(_UNKNOWN)
+
     def settle_commits(self, outcome: OutcomeLookup) -> None:
         """Replace the commit numbers that this process has recorded with their outcomes."""
         for unique, record in self._handoff.records(_PROGRESS):
@@ -300,6 +305,10 @@ class TracedChanges(LoggedChanges):
         super().data_written(ino, offset, data)
         # Without a copy in the log, a kill may lose the data.
         self._requests.note_append(_DONE if self._recording else _UNKNOWN)
+
+    def data_withdrawing(self) -> None:
+        """Keep the next process from confirming an append whose data has left the log."""
+        self._requests.note_withdrawn()
 
     def operation_applied(
         self, batch: int, changes: Mapping[bytes, bytes | None], ranges: Ranges, oldest: int

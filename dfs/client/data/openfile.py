@@ -56,6 +56,7 @@ class OpenFile(OldFailureNames):
         "sync_count",
         "truncating_to",
         "unnamed",
+        "write_count",
         "written",
         "written_at",
     )  # fmt: skip
@@ -78,6 +79,7 @@ class OpenFile(OldFailureNames):
         self.buffer = WriteBuffer()
         self.mtime = 0  # of the newest uncommitted write
         self.dirty_since = 0.0
+        self.write_count = 0  # of the writes so far, if `WriteRights` are required
         self.written = 0  # bytes since the last commit, including those that were overwritten
         self.written_at = -inf  # the monotonic time at which the last write has returned
         self.lease_benefit = 0  # see `WriteRights.prepare`

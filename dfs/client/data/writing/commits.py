@@ -370,6 +370,16 @@ class FileCommitter:
         self._note_base(file)
         self._dirty.guard(file)
 
+    def withdraw(self, file: OpenFile) -> None:
+        """Drop the file's only write, whose call ends without success.
+
+        A running commit makes no further attempt. The transaction that it has submitted may still
+        take effect, but not after another change of the file, because the leader validates it.
+        """
+        self._in_flight.pop(file, None)  # It carries none of the writes that may follow.
+        self._dirty.recorder.data_withdrawing()
+        self._dirty.drop(file)
+
     def _note_base(self, file: OpenFile) -> None:
         """Record the version below the writes, or else the inodes that would confirm it later.
 
@@ -573,10 +583,19 @@ class FileCommitter:
                 file.failures.reply_lost(attempt)
             raise
         finally:
-            del self._in_flight[file]
+            self._in_flight.pop(file, None)
+            if file.buffer is not buffer and (trace.in_doubt or trace.committed):
+                self._forget_content(file)
             if requested:
                 locks.unlock(target, _APPEND_LOCK)
         return done
+
+    def _forget_content(self, file: OpenFile) -> None:
+        """Invalidate what was cached since writes were dropped, as they may have arrived anyway."""
+        file.cached_extents = None
+        file.size = -1
+        for listener in self._table.listeners:
+            listener.writes_discarded(file.ino)
 
     def size_with_writes(self, file: OpenFile, size: int) -> int:
         """Return a file's size if the view has `size`.

@@ -88,27 +88,46 @@ class WriteRights:
     async def write_through(self, file: OpenFile, *, is_alone: bool) -> None:
         """Commit the write that has just been buffered. Raises `FsError`.
 
-        A write that fails is taken back if it `is_alone` in the buffer, unless its commit may still
-        arrive. It then takes effect once or not at all, and never on top of a later change.
+        A write that fails or is cancelled takes effect once or not at all, and never on top of a
+        later change. It is taken back if it `is_alone` in the buffer, and is otherwise guarded.
         """
-        buffer = file.buffer
-        written = file.written
+        count = file.write_count
         if is_alone:
             file.cover = BufferCover.UNACKNOWLEDGED
         try:
             if not self._commits.commit_nowait(file):
                 await self._flush(file)
         except FsError:
-            is_alone = is_alone and file.buffer is buffer and file.written == written
-            if is_alone and file.failures.in_doubt is None:
-                self._dirty.drop(file)
+            if is_alone and file.write_count == count:
+                self._take_back(file)
             elif file.buffer:
-                file.failures.sync_failed(may_give_up=is_alone)
+                file.failures.sync_failed(may_give_up=False)
                 self._dirty.guard(file)
+            raise
+        except trio.Cancelled:
+            if is_alone and file.write_count == count:
+                self._take_back(file)
+            elif file.buffer and self._may_overwrite_newer(file):
+                self._commits.guard(file)
             raise
         finally:
             file.cover = BufferCover.NONE
             file.written_at = self._now()
+
+    def _take_back(self, file: OpenFile) -> None:
+        """Give up the only write in the buffer. It stays there while its commit is in doubt."""
+        if not file.buffer:
+            return
+        if file.failures.in_doubt is None:
+            self._commits.withdraw(file)
+        else:
+            file.failures.sync_failed(may_give_up=True)
+            self._dirty.guard(file)
+
+    def _may_overwrite_newer(self, file: OpenFile) -> bool:
+        """Whether neither a right nor a guard keeps the writes off another client's later ones."""
+        is_guarded = file.failures.fate is not WriteFate.COMMIT
+        return not (is_guarded or file.only_appends or self.allow(file))
 
     def guard_checked(self, versions: Mapping[int, int]) -> None:
         """Keep writes that have outlived their session from landing on any later version."""

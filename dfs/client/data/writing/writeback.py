@@ -302,6 +302,7 @@ class WriteBack:
             file.failures.written_again()
         if self.rights.are_required:
             file.written_at = self._clock.monotonic()
+            file.write_count += 1
             if file.orphan:
                 has_right = self._session.may_buffer(file.ino)
             if not has_right or file.cover is BufferCover.UNACKNOWLEDGED:

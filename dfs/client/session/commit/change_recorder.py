@@ -77,6 +77,9 @@ class ChangeRecorder:
     def data_guarded(self, ino: int, version: int) -> None:
         """The file's writes may only be committed while its content has this version."""
 
+    def data_withdrawing(self) -> None:
+        """The write of the current task is about to be discarded, and must not count as done."""
+
     def data_truncated(self, ino: int, size: int) -> None:
         """The data beyond `size` was discarded."""
 

@@ -444,3 +444,24 @@ async def test_a_replay_leaves_the_handle_of_a_request_with_the_same_low_bits(fi
     (left,) = requests.inherited()
     await requests.replay(mock.AsyncMock(), wire.HEAD.unpack_from(left), memoryview(b""))
     assert release.await_args_list == [mock.call(2)] * opened_again
+
+
+async def test_an_append_that_was_taken_back_is_not_confirmed_by_the_next_process(file):
+    leader = new_leader()
+    async with process(leader, file, 1) as (requests, operations):
+        fs = operations._fs
+        fs.files.writeback.rights.require()
+        ino = await write_file(fs, 1, b"log", b"")
+        handle = await fs.open(ino, writable=True)
+        operations.cache.appends.opened(handle, ino, is_cached=False)
+        arrive(requests, 4, Opcode.WRITE)
+        async with fs.handles.file(handle).file.turn:
+            with trio.move_on_after(2):  # The process is killed before it replies.
+                await fs.append(handle, b"line")
+    async with process(leader, file, 2) as (requests, operations):
+        head = wire.RequestHeader(0, Opcode.WRITE, 4, ino, 0, 0, 7, 0)
+        body = memoryview(wire.WRITE_IN.pack(handle, 0, 4, 0, 0, os.O_APPEND, 0) + b"line")
+        with pytest.raises(FUSEError) as caught:
+            await requests.replay(mock.AsyncMock(), head, body)
+        assert caught.value.errno == errno.EIO
+        assert await read_file(operations._fs, ino) == b""
