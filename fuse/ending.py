@@ -22,6 +22,7 @@ from dfs.base.disk_limits import LAST_WRITES_SHARE
 from dfs.block.stack import stack_over
 from dfs.client.chunks.store import using_reserve
 from dfs.client.filesystem import FileSystem
+from dfs.client.hard.outage_watch import KERNEL_HOLDS_WRITES
 from dfs.client.hard.outages import DEADLINE
 from dfs.errors import DfsError
 from dfs.fuse.cache.coherence import KernelCache
@@ -101,6 +102,7 @@ async def until_signal(
     if fs.session.fence_reason:  # It can commit nothing, and its path may lead to another mount.
         transport.stop()
         return
+    fs.outages.collect_pages = cache.dirty_pages.collect_without_cluster
     fs.outages.limit_waiting()
     if is_image:
         # This flushes the image too. Collecting its pages below would race with the end of the
@@ -249,6 +251,5 @@ async def _collect_last_pages(
                 break
     except trio.Cancelled:
         if not is_disconnected(transport.device):  # An unmount has written them.
-            why = "it was open, and the kernel may hold unsynced writes"
-            fs.files.errors.report_losses(cache.possibly_dirty(), why)
+            fs.files.errors.report_losses(cache.possibly_dirty(), KERNEL_HOLDS_WRITES)
         raise

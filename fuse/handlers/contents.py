@@ -84,6 +84,8 @@ class ContentHandlers(HandlerBase):
         try:
             if direct:
                 data = await self._fs.read(fh, offset, size)
+            elif self._mapped.files or self._fs.kernel_times:
+                data = await self._read_beside_dirty_pages(fh, offset, size, thread)
             else:
                 data = await self._read_pages(fh, offset, size, thread)
         finally:
@@ -94,6 +96,13 @@ class ContentHandlers(HandlerBase):
         if self._mapped.bases and not direct:
             self._mapped.note_pages(self.cache.open_inodes.inode(fh), offset, data, size)
         return data
+
+    async def _read_beside_dirty_pages(
+        self, fh: int, offset: int, size: int, thread: int | None
+    ) -> Buffer:
+        with self._fs.files.writeback.page_waits.waiting():
+            return await self._read_pages(fh, offset, size, thread)
+        raise FsError("the mount is ending in an outage", errno.EIO)
 
     async def _read_pages(self, fh: int, offset: int, size: int, thread: int | None) -> Buffer:
         data = await self._repeated_reads.read(fh, offset, size)

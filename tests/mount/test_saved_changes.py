@@ -3,14 +3,17 @@
 import contextlib
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 from subprocess import PIPE
 
 import pytest
 
+from dfs.client.session.commit.write_lease import LEASE_SECONDS
 from dfs.mounts.mount_users import pids
 from dfs.mounts.serving import servers_of
 from dfs.system.command_line import command_line
@@ -156,3 +159,51 @@ def test_the_changes_of_a_process_that_dies_in_an_outage_outlast_its_supervisor(
     cluster.up()
     cluster.dfs("saved-changes", "apply", "--wait")
     require_files(cluster)
+
+
+# One thread waits for the first half of the file, which is not cached, and so keeps pages locked.
+MAPPER = """
+import mmap, os, sys, threading
+file = os.open("mapped", os.O_RDWR)
+pages = mmap.mmap(file, 0)
+half = len(pages) // 2
+pages.madvise(mmap.MADV_RANDOM)
+pages[half:]
+print(flush=True)
+sys.stdin.readline()
+threading.Thread(target=os.pread, args=(file, 4096, 0), daemon=True).start()
+pages[half:] = b"x" * half
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("has_peer", [False, True], ids=["alone", "beside_another_mount"])
+def test_a_forced_unmount_saves_the_dirty_pages_of_a_mapping(cluster, tmp_path, hurried, has_peer):
+    half = 4 << 20
+    earlier = random.Random(0).randbytes(half).hex()
+    (tmp_path / "mapped").write_text(earlier)
+    cluster.dfs("volume", "create", "--quota-bytes", "1G", "v")
+    cluster.dfs("put", tmp_path / "mapped", "v:/mapped")
+    where = tmp_path / "m"
+    for each in [tmp_path / "peer"] * has_peer + [where]:
+        each.mkdir()
+        cluster.mounts.append(each)
+        cluster.dfs("mount", "v", each, variables=hurried)
+    command = [sys.executable, "-S", "-c", MAPPER]
+    with subprocess.Popen(command, cwd=where, stdin=PIPE, stdout=PIPE, bufsize=0) as program:
+        try:
+            assert program.stdout.readline()
+            for node in cluster.nodes:
+                cluster.kill(node)
+            time.sleep(LEASE_SECONDS + 1)  # The kernel's attributes of the mount's root expire.
+            program.stdin.write(b"\n")
+            assert program.stdout.readline()
+            error = cluster.refused("umount", "--force", where)
+        finally:
+            program.kill()
+    assert "are saved in" in error
+    assert "may hold" not in error
+    cluster.up()
+    cluster.dfs("saved-changes", "apply", "--wait")
+    assert cluster.dfs("cat", "v:/mapped").stdout == earlier[:half] + "x" * half

@@ -1,7 +1,7 @@
 """Logs the outages that a hard file system waits out, and ends the wait when it must close."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from math import inf
 
 import trio
@@ -19,6 +19,7 @@ INTERVAL = 0.5  # seconds between checks
 LOG_AFTER = 5.0  # seconds; a failover is shorter
 LAST_WRITES_TIMEOUT = 5.0  # seconds in which an ending mount receives the kernel's cached writes
 GAVE_UP = "the cluster was unavailable when the volume was closed"
+KERNEL_HOLDS_WRITES = "it was open, and the kernel may hold unsynced writes"
 
 
 class OutageWatch:
@@ -34,6 +35,8 @@ class OutageWatch:
         kernel_writes: bool,
     ) -> None:
         """`kernel_writes`: the kernel acknowledges writes before it passes them on."""
+        # Precedes the saving of changes, and has the kernel send the writes that it holds.
+        self.collect_pages: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._session = session
         self._errors = errors
         self._handles = handles
@@ -89,6 +92,7 @@ class OutageWatch:
             if soft_limit is not None and not soft_limit.expired():
                 continue
             if now >= max(since + DEADLINE, self._closing_since + self._closing_timeout):
+                await self.collect_pages()
                 if self._save():
                     self._give_up()
                     return
@@ -98,4 +102,4 @@ class OutageWatch:
         self._session.give_up(GAVE_UP)
         if self._kernel_writes:
             inos = {handle.ino for handle in self._handles.files() if handle.writable}
-            self._errors.report_losses(inos, "it was open, and the kernel may hold unsynced writes")
+            self._errors.report_losses(inos, KERNEL_HOLDS_WRITES)

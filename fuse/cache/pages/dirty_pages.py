@@ -12,9 +12,12 @@ a worker for the WRITE requests, so RENAME and LINK are exempt from the limit of
 from collections.abc import Callable, Collection
 from math import inf
 
+import trio
+
 from dfs.base.ids import HISTORY_INO
 from dfs.client.data.writing.earlier_writes import may_be_below
 from dfs.client.filesystem import FileSystem
+from dfs.client.hard.outage_watch import KERNEL_HOLDS_WRITES
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.upload_waits import move_on_unless_uploading
@@ -24,6 +27,7 @@ from dfs.volume.view import Txn
 # Seconds. A program can dirty the pages of a file below a renamed directory as fast as they are
 # written. By then, the kernel's own write-back has passed all pages from before the call.
 WRITE_WAIT = 60.0
+LAST_WAIT = 20.0  # seconds for the pages of a mount that ends in an outage
 
 
 class DirtyPages:
@@ -71,6 +75,20 @@ class DirtyPages:
                 await self._invalidator.write_back(ino, inf)
         self._raise_if_refused(files)
 
+    async def collect_without_cluster(self) -> None:
+        """Buffer all dirty pages before the mount saves its changes, and report those that stay."""
+        self._fs.files.writeback.page_waits.end()
+        left = self._possibly_dirty()
+
+        async def collect(ino: int) -> None:
+            if await self._invalidator.write_back(ino, LAST_WAIT):
+                left.remove(ino)
+
+        async with trio.open_nursery() as nursery:
+            for ino in sorted(left):
+                nursery.start_soon(collect, ino)
+        self._fs.files.errors.report_losses(left, KERNEL_HOLDS_WRITES)
+
     def _raise_if_refused(self, files: Collection[int]) -> None:
         """Fail once. The kernel reports that to one `close`, which may be a child process's."""
         errors = [self.refused.pop(ino) for ino in files if ino in self.refused]
@@ -80,6 +98,8 @@ class DirtyPages:
     def write_failed(self, ino: int, error: FsError) -> None:
         """Note that a WRITE of dirty pages was refused, so that the kernel discards them."""
         self.refused[ino] = error
+        if self._fs.session.gave_up:  # No program may be left to get the kernel's error.
+            self._fs.files.errors.report_losses([ino], "it was written while the mount ended")
 
     def forget(self, ino: int) -> None:
         """Forget the refused pages of a file that is rewritten, evicted or synced.

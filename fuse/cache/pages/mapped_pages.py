@@ -262,6 +262,7 @@ class MappedPages:
     async def _merge(self, handle: int, write: _PageWrite, offset: int, pages: Buffer) -> bool:
         files = self._fs.files
         file = self._fs.handles.file(handle).file
+        waiting = files.writeback.page_waits.waiting
 
         def check() -> None:
             has_right = files.writeback.rights.allow(file)
@@ -272,7 +273,10 @@ class MappedPages:
 
         while True:
             write.has_right = False
-            may_commit = await self._acquire_right(file)
+            may_commit = files.writeback.rights.allow(file)
+            if not may_commit:
+                with waiting():
+                    may_commit = await self._acquire_right(file)
             write.has_right = files.writeback.rights.allow(file)
             write.is_overtaken = False
             merged, has_conflict = pages, False
@@ -284,9 +288,11 @@ class MappedPages:
                 if merged == theirs and not write.is_overtaken:
                     return has_conflict
             with suppress(_Overtaken):
-                should_commit = may_commit and not write.has_right and self._fs.session.has_peers
-                if not (should_commit and await self._commit(handle, write, offset, merged)):
-                    await files.writeback.write(file, offset, merged, True, check)
+                if may_commit and not write.has_right and self._fs.session.has_peers:
+                    with waiting():
+                        if await self._commit(handle, write, offset, merged):
+                            return has_conflict
+                await files.writeback.write(file, offset, merged, True, check)
                 return has_conflict
 
     async def _commit(self, handle: int, write: _PageWrite, offset: int, merged: Buffer) -> bool:
@@ -314,8 +320,6 @@ class MappedPages:
     async def _acquire_right(self, file: OpenFile) -> bool:
         """Try to get the right to buffer. False: a commit would have to wait for too long."""
         session = self._fs.session
-        if self._fs.files.writeback.rights.allow(file):
-            return True
         if file.ino in self._returning:
             return False
         if not session.in_touch and not (session.has_peers and await self._reach_leader()):

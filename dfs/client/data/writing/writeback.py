@@ -31,6 +31,7 @@ from dfs.client.data.quotas.quota import NO_ROOM, Quota
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.writing.commits import INLINE_LEASED, FileCommitter
 from dfs.client.data.writing.dirty import MAX_DIRTY, SMALL_WRITER, DirtyFiles
+from dfs.client.data.writing.page_waits import PageWaits
 from dfs.client.data.writing.site_updates import SiteUpdates
 from dfs.client.data.writing.uploads import ChunkUploader
 from dfs.client.data.writing.write_failures import WriteFate
@@ -72,6 +73,7 @@ class WriteBack:
     ) -> None:
         self.short_writes = 0  # that `write_nowait` has accepted
         self.rights = WriteRights(session, dirty, commits, uploads.chunks, self.flush_for_sync)
+        self.page_waits = PageWaits()
         self._session = session
         self._quota = quota
         self._orphans = orphans
@@ -271,7 +273,8 @@ class WriteBack:
         try:
             if reason := quota.full or quota.full_of_data:
                 raise fs_error(errno.ENOSPC, reason)
-            return await self._admit_in_quota(file, start, end, appends)
+            with self.page_waits.waiting():
+                return await self._admit_in_quota(file, start, end, appends)
         except FsError as e:
             log.debug("cached data of inode %x is accepted without room: %s", file.ino, e)
             if e.errno in NO_ROOM:
@@ -420,7 +423,8 @@ class WriteBack:
     async def _throttle_cached(self, file: OpenFile) -> None:
         """`_throttle` after data was buffered. It stays there until the cluster has room."""
         try:
-            await self._throttle(file, 0, paced=False)
+            with self.page_waits.waiting():
+                await self._throttle(file, 0, paced=False)
         except FsError as e:
             # An error would end a replay before the file's remaining writes.
             if e.errno not in NO_ROOM and not self._session.is_recovering:
