@@ -174,6 +174,14 @@ class BackupRunner:
                 f"the backups in {store.location} are encrypted, and the new ones would not be: add"
                 f" --encrypt-to {backups[-1].recipients[0]}, or --no-encrypt"
             )
+        for other in filter(None, (status.policy for status in await self._table.all())):
+            is_twin = (other.volume_id, other.target) == (policy.volume_id, policy.target)
+            if is_twin and other.recipients:
+                raise InvalidArgument(
+                    f"policy {other.name} encrypts the same data in this target, and policy"
+                    f" {policy.name} would not: use --name {other.name} --replace to change that"
+                    f" one, or add --encrypt-to {other.recipients[0]}, or --no-encrypt"
+                )
 
     async def _store(
         self,

@@ -52,6 +52,14 @@ async def test_a_new_policy_continues_encrypted_backups_in_plain_text_only_if_as
         assert (policy.every, policy.keep, policy.recipients) == (86400, 30, ())
 
 
+async def test_a_forgotten_name_adds_no_plain_policy_beside_an_encrypted_one():
+    async with make_site(recipients=(KEY,)) as site:
+        target = (await site.statuses())["p"].policy.target
+        with pytest.raises(InvalidArgument, match="use --name p --replace"):
+            await site.runner.define("v", "v", {"target": target, "every": 60}, overwrite=True)
+        assert list(await site.statuses()) == ["p"]
+
+
 async def test_a_timer_leaves_a_policy_whose_target_it_lacks_to_the_machine_that_added_it():
     async with make_site() as site:
 
