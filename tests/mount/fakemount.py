@@ -39,6 +39,7 @@ import pyfuse3
 import trio
 
 from dfs.base.idmap import IdMap
+from dfs.client.chunks.waiting import WaitingChunkStore
 from dfs.client.data.writing.writeback import WriteBack
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.paths import make_directories, read_path, resolve, write_path
@@ -197,7 +198,10 @@ async def client(leader, nursery, seed, deadline=3.0, **options):
     await nursery.start(session.run)
     nursery.start_soon(session.keep_warm)
     await session.transact(lambda txn: make_root(txn, 1))
-    fs = FileSystem(session, leader.chunk_client(), **options)
+    chunks = leader.chunk_client()
+    if session.hard:
+        chunks = WaitingChunkStore(chunks, session.retrier)
+    fs = FileSystem(session, chunks, **options)
     fs.rpc = cluster.rpc
     await nursery.start(fs.run)
     return fs

@@ -269,7 +269,7 @@ def test_the_unsent_write_of_a_killed_program_leaves_the_cache(new_mount, stack)
 
 
 def withdraw_request(mount, fd):
-    """Kill a program whose STATFS is queued. The mount must have disabled FLUSH."""
+    """Kill a program whose STATFS is queued. Its FLUSH, if any, waits for the mount."""
     command = [sys.executable, "-c", f"import os; input('.'); os.fstatvfs({fd})"]
     with ExitStack() as ending:
         program = ending.enter_context(Popen(command, stdin=PIPE, stdout=PIPE, pass_fds=[fd]))
@@ -282,7 +282,8 @@ def withdraw_request(mount, fd):
         sleeps_in = Path(f"/proc/{program.pid}/wchan")
         wait_until(lambda: "request" in sleeps_in.read_text(), what="the queued request")
         program.kill()
-        program.wait(60)
+        words = Path(f"/proc/{program.pid}/cmdline")
+        wait_until(lambda: not words.read_bytes(), what="the start of the program's exit")
 
 
 def test_a_waiting_write_outlasts_a_refill_of_its_pages(new_mount, sides, stack):
@@ -317,7 +318,7 @@ def test_a_pyfuse3_mount_drops_written_files_only_after_a_withdrawn_request(new_
     mount = new_mount("--exclusive", "--transport=pyfuse3")
     fd = cached_file(mount / "file", stack)
     count = page_counter(fd, stack)
-    for _ in range(20):  # This causes FORGETs, and disables FLUSH.
+    for _ in range(20):  # This causes FORGETs.
         (mount / "other").touch()
         (mount / "other").unlink()
     assert count() == SIZE // PAGE

@@ -128,7 +128,8 @@ def test_the_close_that_ends_a_lock_returns_after_the_pages_are_written(paths):
             with open(paths[0].with_suffix(".lock"), "ab") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 mapping[0] = count
-                paths[1].stat()  # It ends the lease, under which an unlock collects nothing.
+                # A change ends the lease, under which an unlock collects nothing. A read may not.
+                paths[1].with_suffix(".other").touch()
             assert is_clean(paths[0])
 
 

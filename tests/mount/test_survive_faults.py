@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dfs.fuse.kernel.mounting import unmount
+from dfs.system import linux
 from dfs.system.vfs.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
 from tests.support.clusters.localcluster import free_ports, wait_gone
@@ -75,7 +75,7 @@ def test_uncommitted_data_survives_a_kill_after_the_unmount(sides):
     with open(mount.where / "file", "wb", buffering=0) as file:
         file.write(b"x" * 200_000)
         os.kill(server, signal.SIGSTOP)
-        unmount(str(mount.where))  # not by a process of ours: it would wait to close the file
+        linux.detach_mount(mount.where)  # not by a process of ours: it would wait to close the file
         os.kill(server, signal.SIGKILL)
     wait_gone(mount.supervisor, 60)
     assert len(sides.cluster.dfs("cat", "unmounted:/file").stdout) == 200_000

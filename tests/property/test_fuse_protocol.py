@@ -197,7 +197,7 @@ CALLS = {
         b"",
         lambda body: ("fallocate", body.fh, body.mode, body.offset, body.length, CALLER),
     ),
-    "DESTROY": (None, b"", lambda body: ("syncfs", CALLER)),
+    "DESTROY": (None, b"", lambda body: ("destroy",)),
     "SYNCFS": (struct("syncfs", _1=u64), b"", lambda body: ("syncfs", CALLER)),
     "LSEEK": (
         struct("lseek", fh=u64, offset=u64, whence=u32, _1=u32),
@@ -321,7 +321,8 @@ def test_opendir_reply_carries_the_cache_flags():
         (ListingCache.NEXT, FOPEN_CACHE_DIR),
         (ListingCache.OLD, FOPEN_CACHE_DIR | FOPEN_KEEP_CACHE),
     ):
-        assert call(operations, Opcode.OPENDIR) == bytes(u64(9)) + bytes(u32(flags)) + bytes(4)
+        reply = call(operations, Opcode.OPENDIR, bytes(8))
+        assert reply == bytes(u64(9)) + bytes(u32(flags)) + bytes(4)
 
 
 def test_negative_lookup_reply_carries_a_timeout():
