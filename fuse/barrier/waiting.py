@@ -3,9 +3,9 @@
 The kernel announces these calls by a WRITE to the barrier's device (`dfs.fuse.barrier.device`), and
 some also by SYNCFS. sync(2) cannot report an error, so a hard mount waits out an outage.
 
-An unmount must end, though, and no signal interrupts it. It has detached the mount when the WRITE
-arrives, so the wait of a detached mount fails after `TIMEOUT`, as does that of a soft mount.
-DESTROY follows, in which the mount commits its changes or saves them on the local disk.
+An unmount must end, though, and no signal interrupts it. It begins with DESTROY, in which the mount
+commits its changes or saves them on the local disk. Its WRITE follows, so the wait of a detached
+mount fails after `TIMEOUT`, as does that of a soft mount.
 """
 
 import errno
@@ -42,7 +42,7 @@ class SyncBarrier:
     ) -> None:
         """`collect` returns when the mount has received the pages that the kernel is writing.
 
-        `is_attached` says whether the mount is still at its mount point.
+        `is_attached` says whether the mount is still in the mount table, if only as a bind mount.
         """
         self._fs = fs
         self._collect = collect

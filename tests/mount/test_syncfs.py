@@ -160,6 +160,26 @@ def test_an_unmount_waits_until_the_changes_are_stored(mount, command):
 
 
 @pytest.mark.full
+def test_a_hard_mount_that_is_left_as_a_bind_mount_still_waits(mount, tmp_path):
+    m = mount("hard", "impatient")
+    bound = tmp_path / "bound"
+    bound.mkdir()
+    subprocess.run(["mount", "--bind", m.path, bound], check=True)
+    try:
+        subprocess.run(["umount", "-ci", m.path], check=True)
+        with (bound / "f").open("wb", buffering=0) as f, ThreadPoolExecutor() as pool:
+            m.other("break")
+            f.write(b"\1" * 50_000)
+            syncing = pool.submit(linux.syncfs, f.fileno())
+            has_ended = wait([syncing], timeout=3).done
+            m.other("repair")
+            assert not has_ended
+            syncing.result()
+    finally:
+        subprocess.run(["umount", "-ci", bound], check=True)
+
+
+@pytest.mark.full
 def test_a_mount_without_a_loop_device_makes_close_durable(mount):
     m = mount("no-loop")
     assert mounts_at(m.path)[0].device.startswith("0:")
