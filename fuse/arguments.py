@@ -8,7 +8,7 @@ from functools import partial
 from dfs.fuse.transport import KERNEL, default_transport
 from dfs.mounts.mount_options import MOUNT_OPTIONS, to_arguments
 
-_NOT_PASSED = ("cluster", "mountpoint", "ready_fd", "foreground", "daemon")  # as `--NAME=VALUE`
+_NOT_PASSED = ("cluster", "mountpoint", "ready_fd", "daemon")  # as `--NAME=VALUE`
 
 
 @dataclass(kw_only=True)

@@ -85,8 +85,12 @@ async def until_signal(
     daemons: Pids,
     is_image: bool = False,
     handoff: HandoffLog | None = None,
+    is_hurried: bool = False,
 ) -> None:
-    """Wait for a signal, and then commit and stop the mount, or exit for an upgrade."""
+    """Wait for a signal, and then commit and stop the mount, or exit for an upgrade.
+
+    If it `is_hurried`, it saves its changes after the first seconds of an outage.
+    """
     group = control_group()  # a shutdown moves the process
     number = await anext(signals)
     if waits_for_containers(number):
@@ -103,6 +107,7 @@ async def until_signal(
         transport.stop()
         return
     fs.outages.collect_pages = cache.dirty_pages.collect_without_cluster
+    fs.outages.is_hurried = is_hurried
     fs.outages.limit_waiting()
     if is_image:
         # This flushes the image too. Collecting its pages below would race with the end of the

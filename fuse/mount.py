@@ -67,7 +67,7 @@ from dfs.mounts.local_daemons import LocalDaemons
 from dfs.system.extras import extra_advice
 from dfs.system.linux import is_disconnected
 from dfs.system.memory.python_gc import freeze_startup_objects
-from dfs.system.vfs.mountinfo import fuse_connection, has_block_device, mounts_at
+from dfs.system.vfs.mountinfo import fuse_connection, has_block_device, mounts, mounts_at
 from dfs.system.vfs.namespace_pin import pin_mount_namespace
 from dfs.volume.block import RAW, fs_type_of
 
@@ -260,7 +260,7 @@ async def mounted(
     collect = transport.wait_page_writes if raw_cache is None else raw_cache.write_out
 
     def is_attached() -> bool:
-        return any(mount.device == where for mount in mounts_at(options.mountpoint))
+        return any(mount.device == where for mount in mounts())
 
     barrier = SyncBarrier(fs, collect, is_attached, last_commit)
     device = await _barrier_device(fs, options, recovery)
@@ -608,6 +608,7 @@ async def serve(
                 daemons,
                 options.image,
                 None if recovery is None else recovery.log,
+                saver is not None and saver.in_foreground and not options.image,
             )
             if options.image:
                 _start_image_duties(nursery, fs, options, mount)

@@ -156,7 +156,14 @@ async def mount(
                 if outcome is not None:
                     _publish_losses(volume.fs, outcome, has_successor=recovery is not None)
                 shown = arguments.block_target or options.mountpoint
-                saver = ChangeSaver(volume.fs, cluster_file, options.volume, shown, key)
+                saver = ChangeSaver(
+                    volume.fs,
+                    cluster_file,
+                    options.volume,
+                    shown,
+                    key,
+                    in_foreground=arguments.foreground,
+                )
                 cache = arguments.cache_dir, cache_size
                 await _serve_volume(volume, options, ready, recovery, outcome, saver, *cache)
         nursery.cancel_scope.cancel()

@@ -84,13 +84,17 @@ class LastCommitter:
         while error is not None and saver is not None and saver.has_failed:
             await trio.sleep(SAVE_PAUSE)
             error = await self.make()
+        if saver is not None and fs.outages.is_hurried:
+            await saver.wait_for_applier()
         if session.exclusive and (eviction := eviction_of(session)):
             # Closing the file system fails too, and that error's cause decides the exit status.
             session.end_if_evicted(eviction)
             raise FsError(str(eviction), errno.EIO) from eviction
         lost = describe_losses(fs)  # A program may have ignored its error.
         if saver is not None and saver.message:
-            raise FsError("; ".join(filter(None, (self._cause, saver.message, lost))), errno.EIO)
+            report = "; ".join(filter(None, (self._cause, saver.message, lost)))
+            fs.loss = FsError(report, errno.EIO)  # A further `shut_down` would name only the loss.
+            raise fs.loss
         if error is not None:
             raise error
         if session.has_ended and not session.fence_reason:

@@ -4,8 +4,12 @@ import logging
 import os
 from pathlib import Path
 
+import trio
+
 from dfs.base.formatting import human_size
 from dfs.client.filesystem import FileSystem
+from dfs.client.hard.outage_watch import INTERVAL
+from dfs.client.hard.outages import DEADLINE
 from dfs.mounts.saved.applier import DataKey, start_applier
 from dfs.mounts.saved.change_file import SavedHeader
 from dfs.mounts.saved.directory import VARIABLE, SavedChanges, saved_directory
@@ -28,10 +32,20 @@ class ChangeSaver:
     """Moves the changes of one mount to the local disk, and leaves them to another process."""
 
     def __init__(
-        self, fs: FileSystem, cluster_file: Path, volume: str, mountpoint: str, key: DataKey
+        self,
+        fs: FileSystem,
+        cluster_file: Path,
+        volume: str,
+        mountpoint: str,
+        key: DataKey,
+        *,
+        in_foreground: bool = False,
     ) -> None:
+        """A mount `in_foreground` may be a container's main process, which soon gets SIGKILL."""
+        self.in_foreground = in_foreground
         self.message = ""  # once changes are saved: where they are, and what happens next
         self.has_failed = False  # whether the last `save` has left changes in memory
+        self._saved: SavedChanges | None = None
         self._fs = fs
         self._cluster_file = cluster_file
         self._key = key
@@ -72,5 +86,12 @@ class ChangeSaver:
                 return False
             log.warning("the saved changes may later count as a conflict: %s", e)
         log.warning("%s", self.message)
+        self._saved = saved
         start_applier(saved, self._cluster_file, self._key)
         return True
+
+    async def wait_for_applier(self) -> None:
+        """Keep a container alive during a short outage, because the applier would end with it."""
+        with trio.move_on_after(DEADLINE):
+            while self._saved is not None and self._saved.is_kept():  # noqa: ASYNC110 - another process removes them
+                await trio.sleep(INTERVAL)

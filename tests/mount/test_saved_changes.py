@@ -37,6 +37,10 @@ if "fuse" in sys.orig_argv or "dfs.fuse" in sys.orig_argv:
     supervisor.START_TIMEOUT = 3.0
     outage_watch.DEADLINE = outage_watch.LAST_WRITES_TIMEOUT = waiting.TIMEOUT = 1.0
 """
+PATIENT = """
+    from dfs.fuse.closing import saving
+    saving.DEADLINE = outage_watch.DEADLINE = 1e6
+"""
 OPEN = b"open file " * 50_000
 WRITER = f"""
 import os, sys
@@ -57,19 +61,21 @@ def hurried(cluster, tmp_path):
     return {"PYTHONPATH": str(tmp_path)}
 
 
+def wait_for_lease(where, log):
+    def has_lease():
+        (where / "closed").write_text("earlier")
+        return "acquired the write lease" in log.read_text()
+
+    wait_until(has_lease)
+
+
 @contextlib.contextmanager
 def writing_in_an_outage(cluster, where, variables, *options):
     """Mount the volume v, stop its cluster, and keep a file with unsynced writes open."""
     where.mkdir()
     cluster.mounts.append(where)
     cluster.dfs("mount", *options, "v", where, variables=variables)
-    log = cluster.dir / "log" / "mount-v.log"
-
-    def has_lease():
-        (where / "closed").write_text("earlier")
-        return "acquired the write lease" in log.read_text()
-
-    wait_until(has_lease)
+    wait_for_lease(where, cluster.dir / "log" / "mount-v.log")
     command = [sys.executable, "-S", "-c", WRITER]
     with subprocess.Popen(command, cwd=where, stdin=PIPE, stdout=PIPE, bufsize=0) as program:
         try:
@@ -159,6 +165,36 @@ def test_the_changes_of_a_process_that_dies_in_an_outage_outlast_its_supervisor(
     cluster.up()
     cluster.dfs("saved-changes", "apply", "--wait")
     require_files(cluster)
+
+
+def test_a_mount_in_the_foreground_saves_early_and_waits_for_the_arrival(cluster, tmp_path):
+    """The patience of other mounts is infinite here, so that the test asserts no speed."""
+    (tmp_path / "sitecustomize.py").write_text(HURRIED + PATIENT)
+    cluster.dfs("volume", "create", "v")
+    where = tmp_path / "m"
+    where.mkdir()
+    cluster.mounts.append(where)
+    command = [sys.executable, "-m", "dfs.cli.main", "mount", "--foreground"]
+    variables = cluster.env | {"PYTHONPATH": str(tmp_path)}
+    log = tmp_path / "log"
+    with (
+        log.open("w") as output,
+        subprocess.Popen([*command, "v", where], env=variables, stderr=output) as mount,
+    ):
+        try:
+            wait_until(lambda: mounts_at(where))
+            wait_for_lease(where, log)
+            for node in cluster.nodes:
+                cluster.kill(node)
+            (where / "closed").rename(where / "renamed")
+            mount.terminate()
+            wait_until(lambda: saved_changes(cluster), timeout=50)
+            assert mount.poll() is None
+            cluster.up()
+            assert mount.wait(120) == 1
+        finally:
+            mount.kill()
+    assert cluster.dfs("cat", "v:/renamed").stdout == "earlier"
 
 
 # One thread waits for the first half of the file, which is not cached, and so keeps pages locked.

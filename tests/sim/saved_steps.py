@@ -23,12 +23,12 @@ def save(fs, directory):
     return saved
 
 
-async def apply(world, saved):
+async def apply(world, saved, **options):
     async with open_session(
         world.connect("applier"), saved.header().volume_id, mode="ro"
     ) as reader:
         target = TargetVolume(reader, world.make_chunk_client)
-    return await apply_changes(target, saved)
+    return await apply_changes(target, saved, **options)
 
 
 async def files_below(fs, directory=ROOT_INO, path=b""):

@@ -58,7 +58,7 @@ async def surviving_mount(world, **options):
     recovery = MountRecovery(SupervisorHandoff(log, socket.socket().detach(), -1, -1, 0))
     succession = recovery.succession(SessionRecovery())
     options |= {"succession": succession, "make": recovery.wrap_factory(FileSystem)}
-    name = succession.session_name("mount /a", world.clock.time_ns())
+    name = succession.session_name(f"mount /{options.get('client', 'a')}", world.clock.time_ns())
 
     async def find_root():
         return ROOT_INO
@@ -374,10 +374,29 @@ async def test_changes_wait_for_the_end_of_a_later_exclusive_mount_and_are_then_
         saved = await save_in_outage(world, tmp_path, mode="rwx")
         async with named_mount(world, "b", mode="rwx"):
             with pytest.raises(InUse):
-                await apply(world, saved)
-        assert await apply(world, saved)
+                await apply(world, saved, may_displace=True)
+        assert await apply(world, saved, may_displace=True)
         files, copies = await final_state(world)
     assert (files[b"top/old"], dict(copies)) == (b"[old]", SAVED)
+
+
+@pytest.mark.parametrize("mode", ["rw", "rwx"])
+async def test_waiting_changes_do_not_fence_a_later_exclusive_mount_that_is_cut_off(tmp_path, mode):
+    async with cluster_with_volume() as world:
+        saved = await save_in_outage(world, tmp_path, mode=mode)
+        async with surviving_mount(world, client="b", mode="rwx") as (fs, _):
+            _, record = await fs.create(ROOT_INO, b"record", 0o644)
+            await fs.fsync(record)
+            world.network.isolate("b")
+            await fs.write(record, 0, b"accepted")
+            await trio.sleep(90)
+            with pytest.raises(InUse, match="would fence"):
+                await apply(world, saved)
+            world.network.heal()
+            await fs.fsync(record)
+        files, _ = await final_state(world)
+    assert files[b"record"] == b"accepted"
+    assert saved.is_kept()
 
 
 async def test_changes_from_before_a_rollback_stay_saved(tmp_path):

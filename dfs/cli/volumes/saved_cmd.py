@@ -126,6 +126,9 @@ def apply(ids: tuple[str, ...], wait: bool, cluster_path: str | None, as_json: b
     If another client has changed the same files, the saved files go to /lost+found in the volume.
     The command uses the mount's cluster file, or the selected one if that no longer exists. The
     exit status is 1 unless all changes are applied without a conflict.
+
+    If the volume has been mounted exclusively since, give the ID and no --wait. Do that only when
+    that mount has ended, because it is fenced if it is merely cut off.
     """
     result = ApplyResult(applied=[], conflicts=[], failed=[])
     chosen = [_find(each) for each in ids]
@@ -144,11 +147,12 @@ async def _apply_all(
     chosen: list[SavedChanges], cluster: Path | None, wait: bool, result: ApplyResult
 ) -> None:
     turn = trio.Lock()  # The environment has the key of one volume at a time.
+    is_explicit = bool(chosen) and not wait
 
     async def attempt(saved: SavedChanges, key: applier.DataKey) -> str:
         async with turn:
             with _configured_key(saved):
-                return await applier.apply_once(saved, cluster, key)
+                return await applier.apply_once(saved, cluster, key, may_displace=is_explicit)
 
     async def finish(saved: SavedChanges) -> None:
         what = applier.describe(saved)
@@ -200,7 +204,6 @@ def discard(saved_id: str, yes: bool) -> JsonObject:
     what = applier.describe(saved)
     if not (yes or confirm(f"Delete {what} for good?")):
         raise click.ClickException("nothing was deleted")
-    with saved.locked():
-        saved.remove()
+    run_async(applier.discard, saved)
     click.echo(f"{what} are deleted")
     return {"id": saved.id}

@@ -10,7 +10,7 @@ from dfs.client.data.handles import HandleTable
 from dfs.client.data.quotas.quota import Quota
 from dfs.client.data.writing.write_errors import WriteErrors
 from dfs.client.hard.outages import DEADLINE
-from dfs.client.session.session import Session
+from dfs.client.session.session import STALLED_REQUEST, Session
 from dfs.system.progress import Pids, ProgressDeadline, SoftTimeout
 
 log = logging.getLogger(__name__)
@@ -18,6 +18,7 @@ log = logging.getLogger(__name__)
 INTERVAL = 0.5  # seconds between checks
 LOG_AFTER = 5.0  # seconds; a failover is shorter
 LAST_WRITES_TIMEOUT = 5.0  # seconds in which an ending mount receives the kernel's cached writes
+HURRIED_DEADLINE = 2.0  # seconds; with those before it, well below the 10 s of `docker stop`
 GAVE_UP = "the cluster was unavailable when the volume was closed"
 KERNEL_HOLDS_WRITES = "it was open, and the kernel may hold unsynced writes"
 
@@ -44,6 +45,7 @@ class OutageWatch:
         self._kernel_writes = kernel_writes
         self._closing_since = inf
         self._closing_timeout = DEADLINE
+        self.is_hurried = False  # whether the closing process may be killed within seconds
         self._daemons: Pids | None = None
         self._save: Callable[[], bool] = lambda: True
 
@@ -67,15 +69,24 @@ class OutageWatch:
             self._quota.limit_waiting()
         self._closing_since = min(self._closing_since, trio.current_time())
 
+    def _in_outage(self) -> bool:
+        """A session with a lease may notice an outage too late for a hurried mount."""
+        session = self._session
+        if self.is_hurried and session.hard and not session.retrier.longest_wait:
+            silence = min(session.contact_age, trio.current_time() - self._closing_since)
+            return silence > STALLED_REQUEST or session.in_outage
+        return session.in_outage
+
     async def run(self) -> None:
         """Watch until cancelled, or until the session has given up."""
         since = inf
         logged = False
+        timeout = DEADLINE
         soft_limit: ProgressDeadline | None = None
         while True:
             await trio.sleep(INTERVAL)
             now = trio.current_time()
-            if not self._session.in_outage:
+            if not self._in_outage():
                 if logged:
                     log.warning("the cluster is available again after %.0f s", now - since)
                 since = inf
@@ -86,12 +97,13 @@ class OutageWatch:
             if not logged and now >= since + LOG_AFTER:
                 logged = True
                 log.warning("the cluster is unavailable, and operations wait: run `dfs health`")
-            if soft_limit is None and self._daemons is not None:
-                timeout = SoftTimeout(DEADLINE)
+            patience = HURRIED_DEADLINE if self.is_hurried else DEADLINE
+            if (soft_limit is None or patience != timeout) and self._daemons is not None:
+                timeout = SoftTimeout(patience)
                 soft_limit = ProgressDeadline(timeout, self._daemons, trio.current_time)
             if soft_limit is not None and not soft_limit.expired():
                 continue
-            if now >= max(since + DEADLINE, self._closing_since + self._closing_timeout):
+            if now >= max(since + patience, self._closing_since + self._closing_timeout):
                 await self.collect_pages()
                 if self._save():
                     self._give_up()

@@ -15,9 +15,9 @@ from dfs.client.saved.rebasing import rebase
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session, open_session
 from dfs.client.session.state import timeline_of
-from dfs.errors import DfsError, FsError, InvalidArgument
+from dfs.errors import DfsError, FsError, InUse, InvalidArgument
 from dfs.volume.block import fs_type_of
-from dfs.volume.grants.evictions import eviction_behind
+from dfs.volume.grants.evictions import EXCLUSIVE_CLIENT, client_of, eviction_behind
 
 
 class ChangeStore(Protocol):
@@ -44,16 +44,28 @@ class _Overtaken(FsError):
     """A write was dropped, after the reintegration had found no conflict."""
 
 
-async def apply_changes(target: TargetVolume, store: ChangeStore) -> str:
+async def apply_changes(
+    target: TargetVolume, store: ChangeStore, *, may_displace: bool = False
+) -> str:
     """Apply the changes, or copy their files to `/lost+found`, and then remove them from `store`.
 
     Returns the description of the conflict, or "" if all were applied. After a `DfsError`, `store`
     has those that remain. `InvalidArgument` means that a further attempt would be in vain.
+
+    Any writer fences an exclusive mount that is cut off, and the volume does not show whether its
+    last one has ended. Without `may_displace`, the changes therefore wait for another writer.
     """
     changes = store.begin_attempt()
     if changes.timeline != timeline_of(target.reader.params):
         store.replace(changes)
         raise InvalidArgument("the volume was rolled back after they were made")
+    last_writer = target.reader.params.get(EXCLUSIVE_CLIENT)
+    if last_writer and last_writer != client_of(changes.client_name) and not may_displace:
+        store.replace(changes)
+        raise InUse(
+            "the volume has been mounted exclusively since, and a writer would fence that mount if"
+            " it is only cut off: apply them by their ID when it has ended"
+        )
     try:
         return await _attempt(target, store, changes)
     except _Overtaken:  # The changes are in doubt now, so the next attempt finds the conflict.

@@ -86,26 +86,39 @@ def describe(saved: SavedChanges) -> str:
     return f"the saved changes {saved.id}"
 
 
-async def apply_through(cluster: Cluster, saved: SavedChanges, key: DataKey) -> str:
-    """Make one attempt, after that of another process. See `apply_changes` for the results."""
+async def apply_through(
+    cluster: Cluster, saved: SavedChanges, key: DataKey, *, may_displace: bool
+) -> str:
+    """Make one attempt, after that of another process. `apply_changes` explains the rest."""
     conflict = ""
     with local_errors(saved):
         header = saved.header()
         target = await _find_target(cluster, header, key)
         saved.sealer = key.sealer() if header.encrypted else None
         with contextlib.ExitStack() as stack:
-            while True:
-                try:
-                    stack.enter_context(saved.locked())
-                    break
-                except InUse:
-                    await trio.sleep(LOCK_POLL)
-                except NotFound:
-                    return ""
+            try:
+                await _lock(saved, stack)
+            except NotFound:
+                return ""
             what = describe(saved)
-            conflict = await apply_changes(target, saved)
+            conflict = await apply_changes(target, saved, may_displace=may_displace)
             log.log(logging.ERROR if conflict else logging.INFO, "%s", success(what, conflict))
     return conflict
+
+
+async def _lock(saved: SavedChanges, stack: contextlib.ExitStack) -> None:
+    """Take the lock after the attempt of another process. Raises `NotFound` if that succeeds."""
+    while True:
+        with contextlib.suppress(InUse):
+            return stack.enter_context(saved.locked())
+        await trio.sleep(LOCK_POLL)
+
+
+async def discard(saved: SavedChanges) -> None:
+    """Delete saved changes between two attempts to apply them."""
+    with contextlib.ExitStack() as stack:
+        await _lock(saved, stack)
+        saved.remove()
 
 
 @contextlib.contextmanager
@@ -159,7 +172,13 @@ async def _find_target(cluster: Cluster, header: SavedHeader, key: DataKey) -> T
     return TargetVolume(reader, make_chunks)
 
 
-async def apply_once(saved: SavedChanges, other_cluster_file: Path | None, key: DataKey) -> str:
+async def apply_once(
+    saved: SavedChanges,
+    other_cluster_file: Path | None,
+    key: DataKey,
+    *,
+    may_displace: bool = False,
+) -> str:
     """`apply_through` the mount's own cluster file, or the other one if that is gone."""
     conflict = ""
     with local_errors(saved):
@@ -167,7 +186,7 @@ async def apply_once(saved: SavedChanges, other_cluster_file: Path | None, key: 
         if other_cluster_file is not None and not pathcheck.exists(file):
             file = other_cluster_file
         async with reached(file, name="dfs saved-changes") as cluster:
-            conflict = await apply_through(cluster, saved, key)
+            conflict = await apply_through(cluster, saved, key, may_displace=may_displace)
     return conflict
 
 
@@ -226,7 +245,7 @@ async def apply_before_mounting(cluster: Cluster, cluster_file: Path, volume: st
             with local_errors(saved):
                 header = saved.header()
                 if (header.cluster_id, header.volume) == (cluster.get_map().cluster_id, volume):
-                    await apply_through(cluster, saved, key)
+                    await apply_through(cluster, saved, key, may_displace=True)  # as the mount does
         except DfsError as e:
             if _is_outage(e):
                 raise type(e)(failure(saved, e), *e.details) from e
