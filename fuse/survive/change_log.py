@@ -15,7 +15,8 @@ belongs to the new session by then, because this process may commit a part and d
 
 If the leader has closed the dead session, other clients may have changed the volume. The leader can
 rule that out for an exclusive session. Otherwise, unsynced changes are lost, which counts as a
-crash (`dfs.client.reintegration.crash`).
+crash (`dfs.client.reintegration.crash`). Nor does it replay the changes of a process that had found
+a conflict, and died before their copies existed.
 """
 
 import logging
@@ -36,6 +37,7 @@ from dfs.client.session.commit.write_lease import inodes_of
 from dfs.client.session.recovery import LastCommit
 from dfs.errors import DfsError
 from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
+from dfs.fuse.survive.loss_log import has_unfinished_crash
 from dfs.fuse.survive.page_log import LoggedPageVersions
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.session_log import is_unbroken
@@ -256,6 +258,7 @@ class LoggedChanges(ChangeRecorder):
         ]
         is_unknown = any(no == _UNKNOWN_COMMIT for _, no, _ in commits.values())
         is_exact = not (is_unknown or self._guards or handoff.numbers(RecordKind.OVERFLOW))
+        is_exact = is_exact and not has_unfinished_crash(handoff)
         return LogBacklog(operations, _apply_truncations(pieces), commits, is_exact)
 
     async def restore(
@@ -290,6 +293,7 @@ class LoggedChanges(ChangeRecorder):
         ]
         overflowed = bool(handoff.numbers(RecordKind.OVERFLOW))
         complete = bool(last_commit) and is_unbroken(fs.session) and not overflowed
+        complete = complete and not has_unfinished_crash(handoff)
         missing = [operation for number, operation in operations if number > journaled]
         self.redone = bool(missing)
         if complete:

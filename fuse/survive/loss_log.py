@@ -22,6 +22,12 @@ class _CrashRecord(NamedTuple):
     fenced: bool
 
 
+def has_unfinished_crash(handoff: HandoffLog) -> bool:
+    """Whether a process has died during a crash, which rules out a replay of the logged changes."""
+    data = handoff.first(RecordKind.CRASH)
+    return data is not None and not _CrashRecord(*unpack(data)).message
+
+
 class LoggedLosses:
     """Restores the losses of earlier processes in `WriteErrors`, and records all further ones."""
 

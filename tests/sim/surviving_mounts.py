@@ -8,6 +8,7 @@ import trio
 
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
+from dfs.fuse.survive.log_export import export_changes
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff
 from dfs.system import linux
@@ -18,8 +19,10 @@ from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 class SimulatedMount:
     """The processes of one mount, without a kernel. `fs` belongs to the newest one."""
 
-    def __init__(self, world, nursery, stack, name):
+    def __init__(self, world, nursery, stack, name, **options):
+        self._options = {"delegate": False} | options
         self._world, self._nursery, self._stack, self._name = world, nursery, stack, name
+        self.exported = []  # what each process would have saved, after a recovery has failed
         self._log = linux.memfd_create("handoff")
         stack.callback(os.close, self._log)
 
@@ -27,10 +30,18 @@ class SimulatedMount:
         """Start a process, up to the point at which its session is open."""
         self._name += "+"
         handoff = SupervisorHandoff(self._log, socket.socket(socket.AF_UNIX).detach(), -1, -1, 0)
-        self._recovery = MountRecovery(handoff)
+        self._recovery = MountRecovery(handoff, keep_copies=self._keep_copies)
         self._stack.enter_context(self._recovery._socket)
         self.fs = await self._nursery.start(self._run)
-        subtrees(self.fs)._ask = False
+        if not self._options["delegate"]:
+            subtrees(self.fs)._ask = False
+
+    @property
+    def log(self):
+        return self._recovery.log
+
+    def _keep_copies(self, log):
+        self.exported.append(export_changes(log, 10**18, exclusive=False))
 
     async def _run(self, task_status):
         succession = self._recovery.succession(SessionRecovery())
@@ -38,10 +49,10 @@ class SimulatedMount:
             async with self._world.filesystem(
                 self._world.connect(self._name),
                 "v",
-                delegate=False,
                 name=succession.session_name("mount", self._world.clock.time_ns()),
                 succession=succession,
                 make=self._recovery.wrap_factory(FileSystem),
+                **self._options,
             ) as fs:
                 task_status.started(fs)
                 await trio.sleep_forever()
@@ -65,10 +76,10 @@ class SimulatedMount:
 
 
 @contextlib.asynccontextmanager
-async def surviving(world, *names):
+async def surviving(world, *names, **options):
     with contextlib.ExitStack() as stack:
         async with trio.open_nursery() as nursery:
-            found = [SimulatedMount(world, nursery, stack, name) for name in names]
+            found = [SimulatedMount(world, nursery, stack, name, **options) for name in names]
             for mount in found:
                 await mount.start()
                 await mount.restore()

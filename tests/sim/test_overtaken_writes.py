@@ -8,13 +8,18 @@ from unittest import mock
 import pytest
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.writing.write_failures import WriteFate
 from dfs.client.reintegration import reintegrator
 from dfs.client.session.session import Session
 from dfs.errors import FsError, NoQuorum
+from dfs.fuse.survive.log_export import export_changes
+from dfs.mounts.saved.change_file import SavedHeader
+from dfs.mounts.saved.directory import SavedChanges
 from tests.sim.hard_scene import LOCK
 from tests.sim.rival_mounts import FULL, OLD, OURS, over, play, rivals
 from tests.sim.saved_steps import apply, final_state, save
+from tests.sim.surviving_mounts import surviving
 from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 DOWN = NoQuorum("the chunkservers are down")
@@ -96,6 +101,52 @@ def test_a_mount_that_ends_before_its_copies_fit_saves_the_writes(waited, tmp_pa
             assert await apply(scene.world, saved)
 
     assert play(story) == OVERTAKEN
+
+
+@pytest.mark.parametrize("is_waiting", [True, False])
+def test_the_next_process_saves_the_writes_whose_copies_waited_for_space(is_waiting, tmp_path):
+    async def story(scene):
+        options = {"coherent_writes": True, "delegate": True, "deadline": inf}
+        async with surviving(scene.world, "mount", **options) as (mount,):
+            scene.fs = mount.fs
+            scene.handle = await mount.open((await scene.fs.lookup(ROOT_INO, b"f")).ino)
+            await scene.overtake()
+            await scene.find_conflict()
+            with scene.failing(FULL) if is_waiting else contextlib.nullcontext():
+                await trio.sleep(5)
+                assert scene.fs.crashes.revoked_upto
+                vars(mount.log).update(put=mock.Mock(), drop=mock.Mock())  # It still unwinds.
+                mount.kill()
+            await mount.start()
+            await mount.restore()
+            assert "/f" in mount.fs.crashes.message
+            assert export_changes(mount.log, 0, exclusive=False) is None
+        assert len(mount.exported) == is_waiting
+        for _, changes in mount.exported:
+            assert changes.stranded.has_conflict
+            header = SavedHeader(b"", b"", "v", scene.fs.session.volume, b"/mnt", encrypted=False)
+            with SavedChanges.creating(tmp_path, header, changes, None) as saved:
+                pass
+            assert await apply(scene.world, saved)
+
+    assert play(story) == OVERTAKEN
+
+
+def test_the_writes_of_an_unfinished_crash_are_not_replayed_although_the_session_is_inherited():
+    async def story(scene):
+        async with surviving(scene.world, "mount") as (mount,):
+            handle = await mount.open((await mount.fs.lookup(ROOT_INO, b"f")).ino)
+            await mount.fs.write(handle, 0, b"ours")
+            mount.fs.crashes.stop_programs(keep_records=True)
+            _, changes = export_changes(mount.log, 0, exclusive=False)
+            assert changes.stranded.has_conflict
+            mount.kill()
+            await mount.start()
+            await mount.restore()
+        ((_, changes),) = mount.exported
+        assert [write.data for file in changes.files for write in file.writes] == [b"ours"]
+
+    assert play(story) == (OLD, [])
 
 
 def test_a_conflict_waits_until_the_writes_of_an_earlier_process_are_replayed():

@@ -50,8 +50,11 @@ class ClientCrashes:
         self._handles = handles
         self._after = after
 
-    def stop_programs(self) -> dict[int, WriteBuffer]:
-        """Revoke all handles and locks, and return the buffered writes by inode."""
+    def stop_programs(self, *, keep_records: bool = False) -> dict[int, WriteBuffer]:
+        """Revoke all handles and locks, and return the buffered writes by inode.
+
+        `keep_records` is as in `DirtyFiles.drop`.
+        """
         self.message = ""
         self.revoked_upto = self._handles.last_number
         self._handles.revoke(self.revoked_upto, REVOKED)
@@ -60,7 +63,7 @@ class ClientCrashes:
         buffers = {}
         for file in [*self._files.dirty.files.values()]:
             buffers[file.ino] = file.buffer
-            self._files.dirty.drop(file)
+            self._files.dirty.drop(file, keep_records=keep_records)
         return buffers
 
     def finish(self, why: str, *, had_locks: bool) -> None:

@@ -170,7 +170,7 @@ class Reintegration:
 
     def hand_over(self, why: str) -> None:
         """Leave the work to another process. A sync that waits for it must still fail."""
-        self._reported = True
+        self._finish()
         for file in [*self._files.dirty.files.values()]:
             self._errors.record(file.ino, why)
             self._files.dirty.drop(file)
@@ -327,7 +327,8 @@ class Reintegration:
         """Decide for a crash. From here on, no program adds to what must be saved."""
         if not self._conflict:
             self._conflict = f"this client had lost its session, and {why}"
-            self._buffers = self._crashes.stop_programs()
+            # If this process dies before the copies exist, the next one saves the logged writes.
+            self._buffers = self._crashes.stop_programs(keep_records=True)
             if self._buffers and self._files.commits.keeps_writes:
                 self._lost.note_conflict()
         self._sessions.keeps_locks = False
@@ -363,7 +364,7 @@ class Reintegration:
             self._crash()
 
     def _crash(self) -> None:
-        self._reported = True
+        self._finish()
         for ino in sorted(self._changed_directories()):
             self._errors.record(ino, self._conflict, audience=LossAudience.EVERY_CALL)
         self._crashes.finish(self._conflict, had_locks=bool(self._stranded.locks))
@@ -371,8 +372,14 @@ class Reintegration:
     def abandon(self, why: str) -> None:
         """Report everything that is not known to be in the journal, because the session ends."""
         if not self._reported:
-            self._reported = True
             self._report_unapplied(why, LossAudience.EACH_HANDLE)
+            self._finish()
+
+    def _finish(self) -> None:
+        """Record that all changes are saved or reported, so that no other process needs them."""
+        self._reported = True
+        for ino in self._buffers:
+            self._files.dirty.drop_records(ino)
 
     def _report_unapplied(self, why: str, audience: LossAudience) -> None:
         inos = set(self._buffers)

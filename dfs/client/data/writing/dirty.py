@@ -139,8 +139,11 @@ class DirtyFiles:
             file.failures.writes_left()
         return file.buffer.size < before
 
-    def drop(self, file: OpenFile) -> None:
-        """Drop the file's uncommitted writes. A running commit notices the new buffer and stops."""
+    def drop(self, file: OpenFile, *, keep_records: bool = False) -> None:
+        """Drop the file's uncommitted writes. A running commit notices the new buffer and stops.
+
+        With `keep_records`, the `ChangeRecorder` has them until the caller calls `drop_records`.
+        """
         if file.buffer:
             for listener in self._table.listeners:
                 listener.writes_discarded(file.ino)
@@ -150,5 +153,10 @@ class DirtyFiles:
         file.append_start = -1
         file.failures.writes_dropped()
         self.files.pop(file.ino, None)
-        self.recorder.data_committed(file.ino, self.recorder.position(file.ino))
+        if not keep_records:
+            self.drop_records(file.ino)
         self._table.remove_if_unused(file)
+
+    def drop_records(self, ino: int) -> None:
+        """Let the `ChangeRecorder` forget all writes to a file."""
+        self.recorder.data_committed(ino, self.recorder.position(ino))
