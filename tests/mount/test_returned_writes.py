@@ -69,7 +69,8 @@ class Descriptors:
                 self.path.with_name("temporary").unlink()
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.full) for n in (2, 3))])
+@pytest.mark.full
+@pytest.mark.parametrize("seed", [1, 2, 3])
 def test_each_call_comes_after_the_unsynced_writes_of_all_mounts(tops, seed):
     files = SharedFiles(seed)
     has_exact_fstat = os.environ.get("DFS_FUSE_TRANSPORT") != "pyfuse3"

@@ -89,6 +89,7 @@ def test_msync_fails_if_both_mounts_have_changed_the_same_word(paths, byte):
         assert {flush_errno(two), flush_errno(one)} == {0, errno.EIO}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("lock", ["fcntl", "flock on another file", "OFD lock on another file"])
 def test_a_lock_hands_a_mapping_over_without_msync(paths, lock):
     def count(_number, path):
@@ -108,6 +109,7 @@ def test_a_lock_hands_a_mapping_over_without_msync(paths, lock):
     assert paths[0].read_bytes()[0] == ord(".") + 60
 
 
+@pytest.mark.full
 def test_a_lock_is_free_after_its_close_although_its_pages_are_still_collected(paths):
     """The kernel sends the release in the background, and gives its owner to a later open."""
     lock = paths[0].with_suffix(".lock")
@@ -121,6 +123,7 @@ def test_a_lock_is_free_after_its_close_although_its_pages_are_still_collected(p
                 fcntl.flock(second, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+@pytest.mark.full
 def test_the_close_that_ends_a_lock_returns_after_the_pages_are_written(paths):
     """Otherwise a `munmap` would hide them from the mount before the kernel writes them."""
     with mapped(paths[0]) as mapping:
@@ -221,6 +224,7 @@ def test_a_new_mount_process_refuses_dirty_pages_only_after_an_unseen_change(sid
     assert other.read_bytes()[:5] == (b"....b" if is_changed else b"a....")
 
 
+@pytest.mark.full
 @pytest.mark.kernel_transport("--survive needs it, and so does the merge of pages")
 @pytest.mark.parametrize("own_change", ["none", "synced page", "synced write", "truncation"])
 def test_a_crash_just_after_the_open_keeps_the_dirty_pages(sides, own_change):

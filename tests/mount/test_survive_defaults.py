@@ -23,6 +23,7 @@ def resident_pages(pid):
         return 0
 
 
+@pytest.mark.full
 def test_a_plain_mount_loses_nothing_with_its_largest_process(sides):
     where = sides.mount("plain-survivor")
     (supervisor,) = serving(where)

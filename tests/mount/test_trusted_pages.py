@@ -114,6 +114,7 @@ def test_reads_between_writes_need_no_request_and_the_times_are_exact(new_mount,
         assert os.fstat(fd).st_mtime_ns >= began
 
 
+@pytest.mark.full
 def test_copies_holes_truncations_and_failed_writes_show_their_true_result(new_mount, stack):
     mount = new_mount()
     fd = cached_file(mount / "file", stack)
@@ -139,6 +140,7 @@ def test_copies_holes_truncations_and_failed_writes_show_their_true_result(new_m
     assert os.pread(fd, SIZE, 0) == expected
 
 
+@pytest.mark.full
 def test_a_mount_that_a_rollback_has_fenced_leaves_no_page(new_mount, stack, volume):
     mount = new_mount()
     mount.cluster.dfs("snapshot", "create", volume, "empty")
@@ -149,6 +151,7 @@ def test_a_mount_that_a_rollback_has_fenced_leaves_no_page(new_mount, stack, vol
     assert_unreadable(fd)
 
 
+@pytest.mark.full
 def test_a_mount_that_ends_under_a_busy_reader_leaves_no_page(new_mount, stack):
     mount = new_mount()
     fd = cached_file(mount / "file", stack)
@@ -166,6 +169,7 @@ def test_a_mount_that_ends_under_a_busy_reader_leaves_no_page(new_mount, stack):
             reader.kill()
 
 
+@pytest.mark.full
 def test_a_successor_takes_over_the_pages_and_drops_them_if_it_is_fenced(new_mount, stack, volume):
     mount = new_mount("--survive", "--hard")
     mount.cluster.dfs("snapshot", "create", volume, "empty")
@@ -201,6 +205,7 @@ def test_a_supervisor_whose_processes_cannot_start_leaves_no_page(new_mount, sta
     assert_unreadable(fd)
 
 
+@pytest.mark.full
 def test_an_expired_lease_drops_the_pages_even_behind_a_waiting_read(
     new_mount, stack, volume, tmp_path
 ):

@@ -41,6 +41,7 @@ GATE_PATHS = (
     "tests/integration/releases/",
     "tests/unit/compat/",
     # Checks of the repository itself, which belong with the linters.
+    "tests/integration/cluster/test_simulated_configuration.py",
     "tests/unit/test_structure.py",
     "tests/unit/test_typing.py",
     "tests/unit/tiers/",

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 import trio
 
 from dfs.client.registry import create_volume
@@ -42,6 +43,7 @@ async def describe(cluster):
     return await formats_of(cluster), await volume_of(cluster)
 
 
+@pytest.mark.full
 def test_a_simulated_and_a_real_new_cluster_have_the_same_formats(cluster):
     async def describe_simulated():
         async with make_whole_cluster(Random(1)) as world:

@@ -16,7 +16,7 @@ from dfs.version import VERSION
 from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.full]
 WAIT = 60  # seconds
 
 
