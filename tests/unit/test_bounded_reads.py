@@ -47,6 +47,7 @@ WRITTEN_BY_DFS = {  # its own state, logs, replies and backups
     "dfs/mounts/client_note.py": 2,
     "dfs/mounts/eviction_note.py": 1,
     "dfs/mounts/fence_note.py": 2,
+    "dfs/mounts/saved/applier.py": 1,
     "dfs/mountservice/docker.py": 2,
     "dfs/mountservice/machine.py": 3,
     "dfs/mountservice/mount_list.py": 2,
@@ -56,6 +57,7 @@ WRITTEN_BY_DFS = {  # its own state, logs, replies and backups
     "dfs/rpc/known_addresses.py": 1,
     "fuse/conflicts.py": 1,
     "fuse/program.py": 1,
+    "fuse/survive/supervisor.py": 1,
     "metadata/gc/refcounts.py": 1,
     "metadata/journal/survey.py": 1,
 }
