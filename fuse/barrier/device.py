@@ -31,6 +31,7 @@ import logging
 import mmap
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from typing import Self
 
 import trio
@@ -115,11 +116,15 @@ class BarrierDevice:
 
     async def _answer(self, wait: Callable[[], Awaitable[None]]) -> None:
         head = self._head()
-        if head.opcode in (Opcode.WRITE, _FIRST_ARMING) and not self._is_armed():
-            os.write(self._loop, _PAGE)
         if head.opcode == _FIRST_ARMING:
+            # The page is still clean, so it may be gone again. No change is accepted yet.
+            gate.serve_child(self._gate, partial(gate.cache_page, self._loop))
+            os.lseek(self._loop, 0, os.SEEK_SET)
+            os.write(self._loop, _PAGE)
             return
         if head.opcode == Opcode.WRITE:
+            if not self._is_armed():
+                os.write(self._loop, _PAGE)
             try:
                 await wait()
             except DfsError:

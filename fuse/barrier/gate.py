@@ -79,10 +79,19 @@ def _attach(root: int, size_limit: int, parent: socket.socket) -> None:
     file = os.open(f"/proc/self/fd/{root}", os.O_RDWR)
     os.fstat(file)  # The kernel learns the size.
     with loop.attach(file, size_limit=size_limit) as attached:
-        # udev reads each new device. With the page in the cache, that read cannot lock it while it
-        # waits for the parent, whose write to the page would then never end.
-        os.pread(attached.fd, PAGESIZE, 0)
+        cache_page(attached.fd)
         socket.send_fds(parent, [b"d"], [attached.fd])
+
+
+def cache_page(device: int) -> None:
+    """Read the loop device's page into the cache. Call this through `serve_child`.
+
+    udev reads each new device. Without the page, that read locks it and waits for the parent, whose
+    own calls on the device would then never end.
+    """
+    # Linux 6.1 drops the page at the first open after the device was attached.
+    os.close(os.open(f"/proc/self/fd/{device}", os.O_RDONLY))
+    os.pread(device, PAGESIZE, 0)
 
 
 def serve_child(gate: int, work: Callable[[], None], mode: int = stat.S_IFREG) -> None:

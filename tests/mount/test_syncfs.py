@@ -9,6 +9,7 @@ import mmap
 import os
 import signal
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from pathlib import Path
@@ -157,6 +158,34 @@ def test_an_unmount_waits_until_the_changes_are_stored(mount, command):
         unmounting.result()
         assert m.line().startswith("saved")
         assert m.process.wait(20) == 0
+
+
+# As udev does, another process reads the new device before the barrier is armed.
+PROBED_BARRIER = """
+import os, select, subprocess, trio
+from dfs.fuse.barrier.device import BarrierDevice
+from dfs.fuse.barrier.waiting import nothing
+
+async def main():
+    device = BarrierDevice.create()
+    os.posix_fadvise(device._loop, 0, 0, os.POSIX_FADV_DONTNEED)
+    probe = subprocess.Popen(["head", "-c1", f"/proc/{os.getpid()}/fd/{device._loop}"])
+    select.select([device._gate], [], [])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(device.serve, nothing)
+        await trio.to_thread.run_sync(probe.wait)
+        nursery.cancel_scope.cancel()
+    assert device._is_armed()
+    await device.disarm()
+    device.close()
+
+trio.run(main)
+"""
+
+
+@pytest.mark.full
+def test_a_read_of_the_new_device_does_not_block_the_mount():
+    assert subprocess.check_output([sys.executable, "-c", PROBED_BARRIER], timeout=60) == b"\0"
 
 
 @pytest.mark.full
