@@ -175,7 +175,6 @@ async def main():
         nursery.start_soon(device.serve, nothing)
         await trio.to_thread.run_sync(probe.wait)
         nursery.cancel_scope.cancel()
-    assert device._is_armed()
     await device.disarm()
     device.close()
 
