@@ -193,7 +193,7 @@ async def apply_under_faults(world, random, saved, trace):
             return
         async with trio.open_nursery() as nursery:
 
-            async def strike(fault=fault, delay=random.uniform(0, 0.8)):  # noqa: B008
+            async def strike(fault=fault, delay=random.uniform(0, 0.8)):  # noqa: B008 - once a turn
                 await trio.sleep(delay)
                 if fault == "kill":
                     trace.was_killed = True
